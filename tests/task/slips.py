@@ -2,25 +2,7 @@
 
 from contextlib import AsyncExitStack, asynccontextmanager
 
-import pytest
-
-from flowfabric import FlowFabric, step
 from tests.support.editions import earlier_workers
-
-
-@pytest.fixture
-def ff():
-    return FlowFabric("memory://", strict=True)
-
-
-@pytest.fixture
-def do(did):
-    @step
-    async def do(what: str) -> str:
-        did.append(what)
-        return what
-
-    return do
 
 
 async def ending(sim, ff, run, seconds=600):

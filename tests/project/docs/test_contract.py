@@ -20,7 +20,7 @@ EFFECTS = {
     3: ("mail ada, mail ada", "mail ada, mail bob"),
     4: ("pay 100, pay 120", "pay 120"),
     5: ("charge 100", "charge 100, mail reminder"),
-    6: ("hold seat", "hold seat, free seat"),
+    6: ("hold seat, free seat, free seat", "hold seat, free seat"),
     7: ("", "call_model"),
 }
 

@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import Fatal, FlowFabric, Retry, SyncTask, Task, step
 from tests.support.simulations import everywhere
-from tests.task.slips import do, ending, ff, upgraded  # noqa: F401 - fixtures
+from tests.task.slips import ending, upgraded
 
 RETURNED, RAISED = "the handler has returned, but", "the handler has raised before"
 
@@ -41,7 +41,7 @@ def guarded(ff, do, did, error=None, charge="a step", **options):
 
 @pytest.mark.parametrize("charge", CHARGES)
 @pytest.mark.parametrize("error", [None, KeyError("paid")])
-async def test_a_guard_that_sees_the_runs_own_effect_holds_it_back(ff, sim, do, did, charge, error):
+async def test_a_guard_that_sees_the_runs_own_effect_holds_it_back(ff, sim, do, did, *, charge, error):
     run = await ff.submit(guarded(ff, do, did, error, charge))
     assert (RAISED if error else RETURNED) in await ending(sim, ff, run, 61)
     await run.waive()
@@ -53,7 +53,7 @@ async def test_a_guard_that_sees_the_runs_own_effect_holds_it_back(ff, sim, do, 
 async def test_code_without_the_guard_continues_the_run(ff, sim, do, did, error):
     run = await ff.submit(guarded(ff, do, did, error))
     assert "the handler has" in await ending(sim, ff, run, 61)
-    guarded(repaired := FlowFabric(strict=True), do, [])
+    guarded(repaired := FlowFabric(), do, [])
     await sim.deploy(repaired)
     await run.result()
     assert did == ["charge", "ship"]

@@ -53,7 +53,7 @@ from flowfabric.task.journal.signals import (
     has_type_changed,
     unreadable_signal,
 )
-from flowfabric.task.journal.slips import Slip, refuse_call
+from flowfabric.task.journal.slips import Slip
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.step_definitions import declared_call
@@ -194,7 +194,7 @@ class ApprovalWait:
                         f"the approval {self._name!r} names nobody, so `notify` would never be called. Pass "
                         "`of`, or send the notification in a step"
                     )
-                    refuse_call(journal, Slip(reason, "the question opens, and nobody is notified"))
+                    journal.refuse_call(Slip(reason, "the question opens, and nobody is notified"))
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             for recorded in self._question.prompt.choices:
                 asked = recorded.payload.encode()

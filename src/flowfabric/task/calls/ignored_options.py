@@ -8,7 +8,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from flowfabric.task.calls.groups import is_handler
-from flowfabric.task.journal.slips import Slip, refuse_call
+from flowfabric.task.journal.slips import Slip
 from flowfabric.task.journal.step_options import NO_OPTIONS
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -62,7 +62,7 @@ def _require_no_limit(task: TaskBase, method: str, remedy: str) -> None:
     options = task._options
     if task._has_unused_options and (options.timeout_ms or options.deadline_ms):
         reason = f"task.{method} would ignore the time limit of with_options, which applies only to steps"
-        refuse_call(task._runtime.journal, Slip(f"{reason}. {remedy}", "the call has no such time limit"))
+        task._runtime.journal.refuse_call(Slip(f"{reason}. {remedy}", "the call has no such time limit"))
 
 
 def _warn(method: str, remedy: str) -> None:

@@ -14,13 +14,13 @@ from flowfabric.contracts.journal import (
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
+from flowfabric.task.calls.changed_arguments import note_change, repeat_change
 from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
-from flowfabric.task.matching.changed_arguments import note_change, repeat_change
 from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
 from flowfabric.task.step_definitions import definition_of, unwrapped
 
@@ -166,8 +166,8 @@ async def run_step(
             # The function mutated its arguments. A re-run skips the function and may see other argument
             # values, so no fingerprint is stored.
             fingerprint = 0
-            if role is Role.STEP:
-                fields["changed_arguments"] = note_change(runtime, journal_key, function, value)
+            changed = note_change(runtime, journal_key, function, value) if role is Role.STEP else ()
+            fields["changed_arguments"] = changed
         try:
             recording = journal.record_result(
                 journal_key,

@@ -45,7 +45,7 @@ from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
-from flowfabric.task.journal.slips import Slip, require_no_slip
+from flowfabric.task.journal.slips import Slip, missing_await
 from flowfabric.task.journal.stopped_cleanup import StoppedCleanup
 from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
@@ -349,10 +349,10 @@ class Journal(Entries):
         self.require_unstopped(branch)
         if log is not None:
             await log.gate.begin(call.gated, is_wait=is_wait)
-        if branch.cancel_scopes or self.compensations.replay or self.leased.lease.is_rehearsal:
+        has_slip = self.run.dropped or self.slip
+        if has_slip or branch.cancel_scopes or self.compensations.replay or self.leased.lease.is_rehearsal:
             await self._block_if_repeating(call)
-        if self.run.dropped or self.slip:
-            require_no_slip(self)
+            self.require_no_slip()
         if log is not None and (self.checks.is_rerun or self._broken_hooks):
             await self._require_fit(call, log.gate, is_wait=is_wait)
         if self.checks.drift is not None:
@@ -374,6 +374,25 @@ class Journal(Entries):
         self.leased.lease.require_call()
         if self.shielded is not None and not call.is_optional:
             self.shielded.go_on(branch, call.follows)
+
+    def require_no_slip(self) -> None:
+        """Hold a strict handler back if it has dropped a coroutine, or if ``slip`` is set.
+
+        A rollback goes on after a dropped coroutine, so that a run that is held back for it can be cancelled.
+        """
+        is_dropped = self.run.dropped and self.holds_slips and self.claim.rollback is None
+        slip = missing_await(self.run.dropped) if is_dropped else self.slip
+        if slip is not None and not self.leased.lease.is_interrupted:
+            self.leased.lease.hold_back(slip.reason, if_waived=slip.if_waived)
+
+    def refuse_call(self, slip: Slip) -> None:
+        """Hold any handler back before a call that would go wrong, unless an earlier run has got past it."""
+        claim, lease = self.claim, self.leased.lease
+        is_exempt = claim.has_earlier_rules or claim.is_strictness_waived or claim.rollback
+        if not (
+            is_exempt or lease.is_rehearsal or lease.is_interrupted or self.checks.has_unreached_since(0)
+        ):
+            lease.hold_back(slip.reason, if_waived=slip.if_waived)
 
     async def _block_if_repeating(self, call: JournalCall) -> None:
         """Stop a new call of code that may only repeat recorded calls."""

@@ -1,24 +1,34 @@
-"""The checks that hold a strict handler back after it has returned or raised."""
+"""The checks of a handler that has returned or raised, before its run may end."""
 
 from __future__ import annotations
 
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any
 
+from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.dropped_coroutines import name_of
-from flowfabric.task.journal.slips import require_no_slip
+from flowfabric.task.calls.restarts import NOT_RETURNED
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
 
 def check_return(runtime: Runtime, value: Any) -> None:
-    """Hold the run back if the handler has left out an ``await``, or has returned before a recorded step."""
-    run, journal = runtime.run, runtime.journal
+    """Hold the run back if the handler has left out an ``await``, or has returned before a recorded step.
+
+    Raises:
+        Fatal: the handler has called ``task.restart``, and has not returned its value.
+    """
+    run = runtime.run
+    if runtime.next_round is not None and value is not runtime.next_round:
+        raise Fatal(NOT_RETURNED)
+    if not (run.dropped or type(value) is CoroutineType or runtime.has("journal")):
+        return
+    journal = runtime.journal
     if type(value) is CoroutineType and journal.holds_slips:
         run.dropped = run.dropped or name_of(value)
     if run.dropped or journal.slip:
-        require_no_slip(journal)
+        journal.require_no_slip()
     if runtime.matcher.is_rerun and runtime.next_round is None and not runtime.leased.lease.is_interrupted:
         runtime.matcher.guard.require_steps()
 
@@ -29,6 +39,6 @@ def check_error(runtime: Runtime, error: BaseException) -> None:
     if not isinstance(error, Exception) or lease.claim.rollback or lease.is_rehearsal:
         return
     if runtime.run.dropped or (runtime.has("journal") and runtime.journal.slip):
-        require_no_slip(runtime.journal)
+        runtime.journal.require_no_slip()
     if lease.is_waiting or (runtime.has("journal") and runtime.matcher.is_rerun):
         runtime.matcher.guard.require_progress(error)

@@ -9,7 +9,7 @@ import logging
 import zlib
 from contextlib import asynccontextmanager, nullcontext
 from traceback import clear_frames
-from types import CoroutineType, MappingProxyType
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
@@ -33,7 +33,6 @@ from flowfabric.reruns.sync.threads import HandlerThread, run_in_thread
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.background_steps import finish_background_steps
-from flowfabric.task.calls.restarts import NOT_RETURNED
 from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
@@ -240,10 +239,7 @@ class Invocation:
                 value = await call_in_process(runtime, (handler.kind, 0), function, None, is_step=False)
             else:
                 value = await self._invoke(arguments, named)
-            if runtime.next_round is not None and value is not runtime.next_round:
-                raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
-            if run.dropped or type(value) is CoroutineType or runtime.has("journal"):
-                check_return(runtime, value)
+            check_return(runtime, value)
             if observer is not None:
                 await observer.end(value, None)
         except BaseException as error:

@@ -10,7 +10,7 @@ from flowfabric import FlowFabric, SyncTask, Task, step
 from flowfabric.codec import Encrypt
 from flowfabric.handlers.dependencies import Depends
 from tests.support.simulations import everywhere
-from tests.task.slips import do, ending, ff, upgraded  # noqa: F401 - fixtures
+from tests.task.slips import ending, upgraded
 
 
 @dataclass
@@ -158,7 +158,7 @@ async def rebinds_the_result(task, given):
 
 
 async def changes_a_copy(task, given):
-    await task.step("sort", lambda items: sorted(items), [2, 1])
+    await task.step("sort", sorted, [2, 1])
 
 
 async def changes_it_between_steps(task, given):
@@ -211,7 +211,7 @@ async def changes_it_in_a_finished_step(task, given):
 )
 async def test_a_correct_program_is_not_held_back(ff, sim, program):
     @ff.handler
-    async def order(task: Task, given: Order = Depends(lambda: Order())) -> None:  # noqa: B008
+    async def order(task: Task, given: Order = Depends(Order)) -> None:  # noqa: B008
         await program(task, given)
         await task.sleep(60)
 
@@ -241,7 +241,7 @@ async def test_a_rollback_does_not_compensate_with_the_unchanged_value(ff, sim, 
 async def test_the_digests_are_keyed_if_a_codec_hides_values(simulating):
     stored = []
     for codec in (None, Encrypt({"1": b"k" * 32})):
-        ff = FlowFabric(strict=True, codec=codec)
+        ff = FlowFabric(codec=codec)
 
         @ff.handler
         async def order(task: Task) -> list[int]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX
 from flowfabric.core.journal.contract import Rule
 from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.journal.slips import Slip, require_no_slip
+from flowfabric.task.journal.slips import Slip
 from flowfabric.task.matching.fingerprints import fingerprinted_values, step_digest
 from flowfabric.task.matching.user_values import record_fields
 from flowfabric.util.user_warnings import warn
@@ -72,7 +72,7 @@ def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any],
             f"the run continues with the arguments as they were before {step}",
         )
         if is_inside_step() and not runtime.leased.lease.is_rehearsal:
-            require_no_slip(journal)  # The outer step would record a result that lacks the change.
+            journal.require_no_slip()  # The outer step would record a result that lacks the change.
 
 
 def _arguments(function: partial[Any]) -> tuple[Any, ...]:

@@ -11,8 +11,7 @@ from flowfabric import FlowFabric, SyncTask, Task, step
 from flowfabric.reruns import dropped_coroutines
 from flowfabric.reruns.loop import hook_checks
 from tests.support.simulations import everywhere
-from tests.task.slips import do, ending, ff, upgraded  # noqa: F401 - fixtures
-from tests.worker.fixtures import did  # noqa: F401 - a fixture
+from tests.task.slips import ending, upgraded
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
@@ -34,7 +33,7 @@ SLIPS = {
 
 @pytest.mark.parametrize("name", SLIPS)
 @pytest.mark.parametrize("then", ["step", "wait", "return", "raise"])
-async def test_nothing_follows_a_call_without_await(ff, sim, do, did, name, then):
+async def test_nothing_follows_a_call_without_await(ff, sim, do, did, *, name, then):
     @ff.handler
     async def order(task: Task) -> None:
         SLIPS[name](task, do)
@@ -55,7 +54,7 @@ async def test_deploying_the_await_continues_the_run(ff, sim, do, did):
         do("charge")
         await do("ship")
 
-    run, repaired = await ff.submit(order), FlowFabric(strict=True)
+    run, repaired = await ff.submit(order), FlowFabric()
     assert "without `await`" in await ending(sim, ff, run, 1)
 
     @repaired.handler(name="order")
