@@ -90,6 +90,7 @@ async def leaves_a_task(task):
     async def beat():
         while True:
             await task.step("beat", asyncio.sleep, 0)
+            await asyncio.sleep(0.05)
 
     task.beating = asyncio.create_task(beat())
     task.beating.add_done_callback(lambda done: done.cancelled() or done.exception())
