@@ -119,6 +119,6 @@ def _names_in(code: CodeType, lines: Collection[int] | None) -> set[str]:
         if lines is None or (one.positions is not None and one.positions.lineno in lines):
             if isinstance(one.argval, CodeType):
                 names |= _names_in(one.argval, None)
-            elif one.opcode in dis.hasname or (one.opcode in dis.hasfree and one.argval in code.co_freevars):
+            elif one.opcode in dis.hasname or (one.opname == "LOAD_DEREF" and one.argval in code.co_freevars):
                 names.add(one.argval)
     return names
