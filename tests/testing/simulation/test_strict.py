@@ -191,8 +191,22 @@ async def test_a_parent_names_its_childs_fault_and_another_run_still_sleeps(ff):
 
 
 @pytest.mark.slow
-async def test_a_stuck_parent_names_its_held_back_child_in_an_ordinary_simulation():
-    ff, numbers = FlowFabric("memory://", strict=True), itertools.count()
+async def test_waiting_for_a_run_that_stays_held_back_is_stuck_after_few_tries():
+    ff, numbers = FlowFabric(), itertools.count()
+
+    @ff.handler
+    async def job(task: Task):
+        await task.step("log", str, next(numbers))
+        await task.sleep(1)
+
+    async with simulate(ff):
+        with pytest.raises(Stuck, match="'log' other arguments"):
+            await (await ff.submit(job)).result()
+    assert next(numbers) < 30
+
+
+async def test_a_stuck_parent_names_its_held_back_child_without_a_strict_simulation():
+    ff, numbers = FlowFabric("memory://"), itertools.count()
 
     @ff.handler
     async def child(task: Task):

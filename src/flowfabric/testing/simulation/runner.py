@@ -10,7 +10,7 @@ import asyncio
 import copy
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -66,6 +66,8 @@ RECURRING_JUMPS_MAX: Final = 1_000
 
 In the same case, ``RECURRING_MS_MAX`` limits the simulated time that the wait may take.
 """
+HOLD_BACKS_MAX: Final = 20
+"""The same limit if each awaited run has been held back at every try, which by then comes once an hour."""
 JUMPS_MAX: Final = 20_000
 """The number of clock jumps after which waiting for a run raises ``Stuck``, even if one-off timers remain.
 
@@ -625,6 +627,7 @@ class Simulation:
         span_ms = min(upcoming.values(), default=0) - self._clock.now_ms
         least = min(waited.values(), key=lambda wait: wait.jumps)
         is_long = least.jumps >= RECURRING_JUMPS_MAX or least.ms + span_ms > RECURRING_MS_MAX
+        is_long = is_long or (least.jumps >= HOLD_BACKS_MAX and await self._stay_held_back(waited))
         broken = await self._broken_runs()
         is_hopeless = (is_long or broken) and not await self._timers.has_one_off()
         if not upcoming or least.jumps >= JUMPS_MAX or is_hopeless:
@@ -643,6 +646,12 @@ class Simulation:
         for topic, wait in waited.items():
             self._waited[topic] = _WaitProgress(wait.ms + span_ms, wait.jumps + 1)
         await self._jump(min(upcoming.values()))
+
+    async def _stay_held_back(self, topics: Iterable[str]) -> bool:
+        """Return whether all these topics are of runs that have been held back many times in a row."""
+        keys = [key_for(Execution, topic.partition("/")[2]) for topic in topics]
+        runs = await load_records(self.engine.store, keys)
+        return all(isinstance(run, Execution) and run.held_back_count >= HOLD_BACKS_MAX for run in runs)
 
     async def _broken_runs(self) -> list[str]:
         """Return the ids of the runs that a strict simulation holds back, which no time will change."""
