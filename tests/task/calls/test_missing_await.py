@@ -16,6 +16,14 @@ from tests.task.slips import ending, upgraded
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 
+@pytest.fixture(autouse=True)
+def _freed_coroutines():
+    """Free a test's dropped coroutines while their warnings are ignored."""
+    yield
+    gc.collect()
+    gc.freeze()  # as in ``no_garbage``
+
+
 async def helper():
     return 1
 

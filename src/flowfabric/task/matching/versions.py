@@ -289,8 +289,8 @@ class JournalGuard:
                     self._leased.lease.hold_back(
                         Rule.DETERMINISM.cited(
                             f"the handler has returned, but {skipped} was recorded and was not asked for",
-                            "Move the condition that returns into a step, or remove it. If the step was "
-                            "removed, raise version= and keep the old path under `if task.version`",
+                            "Remove the condition that returns, or put it into a step that only new runs "
+                            "make. For that, or for a removed step, raise version= and use `if task.version`",
                         ),
                         if_waived=f"the run completes, and the effect of {skipped} stays",
                     )
