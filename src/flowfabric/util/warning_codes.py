@@ -16,7 +16,7 @@ class Code(Enum):
     RESULT_UNVALIDATED = "A result does not fit its return type, and is stored as it was returned."
     VALUE_CHANGED = "A part of a value is decoded as another class, or without one of its settings."
     VALUE_NOT_RECORDED = "A computed argument or an agent's output cannot be recorded, and may differ later."
-    ARGUMENT_CHANGED = "A step has changed its plain arguments, so a re-run lacks that change."
+    ARGUMENT_CHANGED = "A step has changed its arguments or its handler's variables, which a re-run lacks."
     ERROR_DATA_LOST = "A step's exception is stored without some of its attributes."
     INPUT_IGNORED = "A run has a stored input, but its handler takes none."
     SCHEMA_NOT_ENFORCED = "A wait's `schema` has keywords that are not checked."

@@ -1,5 +1,6 @@
 """A re-run that lacks a step's change of its plain arguments is held back."""
 
+import asyncio
 from dataclasses import dataclass, field
 
 import msgspec
@@ -139,6 +140,36 @@ async def test_other_forms_of_the_slip_are_held_back(ff, sim, program):
         await task.sleep(60)
 
     assert "has changed its arguments" in await ending(sim, ff, await ff.submit(order), 70)
+
+
+@pytest.mark.parametrize("form", ["lambda", "declared", "thread", "returned", "read"])
+async def test_a_function_that_the_handler_defines_counts_its_closure_too(ff, sim, did, form):
+    @ff.handler
+    async def load(task: Task, order: Order) -> int:
+        errors = []
+
+        @step
+        def insert(row: str) -> None:
+            errors.append(row)
+
+        if form == "lambda":
+            await task.step("discount", lambda: lower(order))
+        elif form == "declared":
+            await task.map(insert, ["a", "b"])
+        elif form == "thread":
+            await task.step("insert", asyncio.to_thread, lambda: errors.append("a"))
+        elif form == "returned":
+            await task.step("insert", lambda: errors.append("a") or errors)
+        else:
+            errors.append(await task.step("report", lambda: did.append((order.total, len(errors)))))
+        await task.sleep(60)
+        return len(errors)
+
+    state = await ending(sim, ff, run := await ff.submit(load, Order()), 61)
+    if form in ("returned", "read"):
+        assert (await run.result(), sim.warnings) == (1, [])
+    else:
+        assert "has changed its arguments or the handler's variables" in state
 
 
 class Client:

@@ -1,5 +1,6 @@
 """Steps that change their plain arguments. A re-run skips the step, and so lacks the change.
 
+The plain collections and records that a function defined in the handler takes from it count as arguments.
 Such a step's entry has the digests of its arguments as the step has left them. If the step has also returned
 the changed argument, a re-run repeats the change. Otherwise a strict handler is held back.
 """
@@ -9,14 +10,17 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from functools import partial
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.codec.json_form import field_keys
 from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX
 from flowfabric.core.journal.contract import Rule
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task.journal.slips import Slip
 from flowfabric.task.matching.fingerprints import fingerprinted_values, step_digest
 from flowfabric.task.matching.user_values import record_fields
+from flowfabric.task.step_definitions import unwrapped
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -30,19 +34,25 @@ log = logging.getLogger("flowfabric.worker")
 _REMEDY: Final = "Let the step return the new value, or change a copy that it makes itself"
 
 
+def captured_digest(runtime: Runtime, function: partial[Any]) -> int:
+    """Return a digest of the handler's collections and records in a step's closure, or 0 without any."""
+    captured = _captured(runtime, function)
+    return step_digest("", fingerprinted_values(partial(id, *captured))) if captured else 0
+
+
 def note_change(
     runtime: Runtime, journal_key: JournalKey, function: partial[Any], result: Any
 ) -> tuple[int, ...]:
     """Warn of a step that has changed its arguments, and return the digests for its entry."""
     if str(getattr(function.func, "__module__", "")).startswith("flowfabric."):
         return ()  # An integration's step keeps its own state in its closure.
-    if result is None or not any(result is one for one in _arguments(function)):
+    if result is None or not any(result is one for one in _arguments(runtime, function)):
         code = getattr(function.func, "__code__", None)
         warn(
             log,
             Code.ARGUMENT_CHANGED,
-            f"the step {runtime.journal.shown(journal_key)} has changed its arguments. A re-run lacks that "
-            "change, and is held back if the handler is strict",
+            f"the step {runtime.journal.shown(journal_key)} has changed its arguments or the handler's "
+            "variables. A re-run lacks that change, and is held back if the handler is strict",
             Rule.DETERMINISM.advice(_REMEDY),
             place=journal_key[0].rpartition(" > ")[2] if code is None else repr(code),
         )
@@ -56,7 +66,7 @@ def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any],
         return
     result = journal.value_of(entry, returns)
     [returned] = _digests(runtime, partial(id, result))
-    for argument, now, then in zip(_arguments(function), digests, recorded, strict=False):
+    for argument, now, then in zip(_arguments(runtime, function), digests, recorded, strict=False):
         if now != then == returned and type(argument) is type(result):
             with suppress(Exception):  # A field may be frozen.
                 _overwrite(argument, result)
@@ -65,8 +75,9 @@ def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any],
         step = journal.shown((entry.name, entry.ordinal))
         journal.slip = Slip(
             Rule.DETERMINISM.cited(
-                f"{step} has changed its arguments, and this re-run lacks that change, which new code cannot "
-                "restore. If the rest of the run does not need it, `waive` the run",
+                f"{step} has changed its arguments or the handler's variables, and this re-run lacks that "
+                "change, which new code cannot restore. If the rest of the run does not need it, `waive` "
+                "the run",
                 _REMEDY,
             ),
             f"the run continues with the arguments as they were before {step}",
@@ -75,12 +86,32 @@ def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any],
             journal.require_no_slip()  # The outer step would record a result that lacks the change.
 
 
-def _arguments(function: partial[Any]) -> tuple[Any, ...]:
-    return (*function.args, *function.keywords.values())
+def _captured(runtime: Runtime, function: partial[Any]) -> list[Any]:
+    """Return the handler's plain collections and records in the closure of a function that it defines."""
+    inner = unwrapped(function)[0]
+    own = f"{getattr(runtime.run.function, '__qualname__', '')}.<locals>."
+    if type(inner) is not FunctionType or not inner.__code__.co_qualname.startswith(own):
+        return []
+    values = []
+    for cell in inner.__closure__ or ():
+        with suppress(ValueError):  # The variable is not assigned yet.
+            kind: Any = type(value := cell.cell_contents)
+            is_plain = issubclass(kind, (list, dict, set)) or field_keys(kind) is not None
+            if is_plain and runtime.outside_ids.isdisjoint((id(cell), id(value))):
+                values.append(value)
+    return values
+
+
+def _arguments(runtime: Runtime, function: partial[Any]) -> list[Any]:
+    """Return the values that ``_digests`` stands for."""
+    given = [*function.args, *function.keywords.values()] or fingerprinted_values(
+        function, runtime.outside_ids
+    )
+    return [*given, *_captured(runtime, function)][:CHANGED_ARGUMENTS_MAX]
 
 
 def _digests(runtime: Runtime, function: partial[Any]) -> tuple[int, ...]:
-    values = fingerprinted_values(function, runtime.outside_ids)[:CHANGED_ARGUMENTS_MAX]
+    values = fingerprinted_values(partial(id, *_arguments(runtime, function)), runtime.outside_ids)
     # A closure may be left without any plain value, and an entry without digests would show no change.
     return tuple(runtime.leased.stored_fingerprint(step_digest("", [one])) for one in values) or (0,)
 

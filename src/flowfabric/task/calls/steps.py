@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +15,7 @@ from flowfabric.contracts.journal import (
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
-from flowfabric.task.calls.changed_arguments import note_change, repeat_change
+from flowfabric.task.calls.changed_arguments import captured_digest, note_change, repeat_change
 from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -157,17 +158,18 @@ async def run_step(
         runtime.matcher.before_running(journal_key, fingerprint)
         await journal.leased.confirm()
         tries = Tries(runtime, call, journal_key, options, invoke)
+        has_closure = function.func is asyncio.to_thread or getattr(function.func, "__closure__", None)
+        captured = has_closure and role is Role.STEP and captured_digest(runtime, function)
         value = await tries.until_success(function)
 
         # Record. An async function that returns although it was cancelled may have cut its work short.
-        if is_mutable(function, values) and fingerprint != step_digest(
+        is_mutated = is_mutable(function, values) and fingerprint != step_digest(
             journal_key[0], fingerprinted_values(function, runtime.outside_ids)
+        )
+        if role is Role.STEP and (
+            is_mutated or (captured and captured != captured_digest(runtime, function))
         ):
-            # The function mutated its arguments. A re-run skips the function and may see other argument
-            # values, so no fingerprint is stored.
-            fingerprint = 0
-            changed = note_change(runtime, journal_key, function, value) if role is Role.STEP else ()
-            fields["changed_arguments"] = changed
+            fields["changed_arguments"] = note_change(runtime, journal_key, function, value)
         try:
             recording = journal.record_result(
                 journal_key,
@@ -176,8 +178,9 @@ async def run_step(
                 returns,
                 is_finished_work=invoke is not None or tries.has_outlasted or not call.is_cancel_requested,
                 took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
-                fingerprint=fingerprint,
-                basis=fingerprint and basis,
+                # A re-run skips the function, and may see other values of the arguments that it has changed.
+                fingerprint=0 if is_mutated else fingerprint,
+                basis=0 if is_mutated else fingerprint and basis,
                 is_optional=call.is_optional,
                 given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
                 expects_cleanup=runtime.has_cleanup_steps,
