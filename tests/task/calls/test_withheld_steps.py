@@ -264,6 +264,28 @@ async def test_a_step_stays_if_the_handler_has_got_one_with_an_equal_compensatio
     assert ("-" in airline.effects, codes(sim)) == (False, KEPT)
 
 
+@pytest.mark.parametrize("reads_result", [False, True])
+async def test_another_result_counts_only_if_the_compensation_reads_it(ff, sim, airline, reads_result):
+    requests, freed = iter("12"), []
+    by_request, by_seat = lambda request, _: freed.append(request), lambda _, seat: freed.append(seat)
+
+    @step(undo=by_request if reads_result else by_seat)
+    async def reserve(seat: str) -> str:
+        if (request := next(requests)) == "1":
+            airline.asked.set()
+            await until(airline.given_up.is_set)
+            await asyncio.sleep(0.03)
+        return request
+
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await timeout(task, airline, lambda: reserve("4A"))
+        await reserve("4A")
+
+    await (await ff.submit(trip)).result()
+    assert freed == ["1"] * reads_result
+
+
 async def test_two_lambdas_with_the_same_arguments_are_not_equal(ff, sim, airline):
     @step(undo=lambda _: airline.log.append("-card"))
     async def card() -> None:

@@ -7,7 +7,10 @@ has in a rollback, which therefore does not repeat it. The handler's remaining t
 from __future__ import annotations
 
 import dataclasses
+import dis
+import inspect
 import logging
+from functools import partial
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import UndoneStep
@@ -21,6 +24,8 @@ from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
+    from types import CodeType
+
     from flowfabric.task.journal.compensations import Compensation
     from flowfabric.task.journal.shielded_steps import ShieldedSteps
     from flowfabric.task.runtime import Runtime
@@ -73,7 +78,10 @@ def _steps_to_undo(runtime: Runtime, shielded: ShieldedSteps) -> list[JournalKey
 
     def effect_of(one: Compensation) -> object:
         # A digest knows a function by its name, which lambdas and the methods of several classes share.
-        return getattr(one.call.func, "__code__", None), bound_digest(one.call, runtime.sources)
+        call, code = one.call, getattr(one.call.func, "__code__", None)
+        if call.args and code is not None and _ignores_first_argument(call.func, code):
+            call = partial(call.func, None, *call.args[1:], **call.keywords)
+        return code, bound_digest(call, runtime.sources)
 
     kept = {effect_of(one) for key, one in found.items() if key not in given_up}
     steps = []
@@ -83,6 +91,18 @@ def _steps_to_undo(runtime: Runtime, shielded: ShieldedSteps) -> list[JournalKey
         else:
             steps.append(given_up[key])
     return steps
+
+
+def _ignores_first_argument(function: object, code: CodeType) -> bool:
+    """Return whether a compensation never reads its first parameter, which is the step's result."""
+    position = int(inspect.ismethod(function))
+    if code.co_argcount <= position or "locals" in code.co_names:
+        return False
+    name = code.co_varnames[position]
+    operands = (one.argval for one in dis.get_instructions(code) if "FAST" in one.opname)
+    return name not in code.co_cellvars and not any(
+        name in (one if type(one) is tuple else (one,)) for one in operands
+    )
 
 
 async def _undo(runtime: Runtime, shielded: ShieldedSteps, step_key: JournalKey, *, is_async: bool) -> None:
