@@ -161,10 +161,12 @@ class HandlerRun(ABC):
         run_calls: the ``RunCalls`` that journals calls to other runs, or None if they are not journalled.
         dropped: the first call that the handler has dropped without ``await``; see ``dropped_coroutines``.
         abandoned: the ids of the coroutines that code had yet to await when it failed or was cancelled.
+        unwound_at: the id of the last frame, and its instruction, in which an exception has dropped one.
     """
 
     dropped = ""
     abandoned: set[int] | None = None
+    unwound_at: object = None
     package = ""
     salt = moves = 0
     has_old_names = has_old_order = has_pool_threads = has_lent = is_over = False

@@ -5,19 +5,23 @@ Python calls ``warnings._warn_unawaited_coroutine`` at that moment, so an awaite
 
 from __future__ import annotations
 
+import dis
 import gc
+import sys
 import threading
 import warnings
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.branches import active_branch
 from flowfabric.reruns.calls import current_call
 
 if TYPE_CHECKING:
-    from types import CoroutineType
+    from types import CoroutineType, FrameType
 
 HOOK: Final = "_warn_unawaited_coroutine"
 
+_UNPACKING: Final = ("CALL_FUNCTION_EX", "LIST_EXTEND")
 _warn: Final = getattr(warnings, HOOK, lambda _: None)
 _collecting: Final[set[int]] = set()
 """The threads in which the garbage collector is running, which frees the coroutines of any run."""
@@ -41,12 +45,19 @@ def note_dropped(coroutine: CoroutineType[Any, Any, Any]) -> None:
     branch = None if threading.get_ident() in _collecting else active_branch.get()
     if branch is not None:
         run = branch.run
+        if coroutine.cr_code is probe.__code__:
+            run.dropped = "probe"
+            return
         if run.abandoned and id(coroutine) in run.abandoned:
             run.abandoned.remove(id(coroutine))  # The next coroutine may get its id.
         elif not (run.dropped or branch.is_in_step or branch.is_shared or current_call.get() is not None):
-            run.dropped = name_of(coroutine)
-    if coroutine.cr_code is not probe.__code__:
-        _warn(coroutine)
+            frame = sys._getframe().f_back  # noqa: SLF001 - it is documented
+            place = frame and (id(frame), frame.f_lasti)
+            if frame is not None and (place == run.unwound_at or _is_unwinding(frame)):
+                run.unwound_at = place  # A list may hold thousands of them.
+            else:
+                run.dropped = name_of(coroutine)
+    _warn(coroutine)
 
 
 def name_of(coroutine: CoroutineType[Any, Any, Any]) -> str:
@@ -56,7 +67,16 @@ def name_of(coroutine: CoroutineType[Any, Any, Any]) -> str:
         return f"{name}()"
     if journal_key := frame.f_locals.get("journal_key"):
         return repr(journal_key[0])
-    return f"{name.replace('Task.', 'task.')}()"
+    return f"task.{name.rpartition('.')[2]}()" if name.startswith(("Task.", "Group.")) else f"{name}()"
+
+
+def _is_unwinding(frame: FrameType) -> bool:
+    """Return whether an exception interrupts a frame's instruction, which drops the operands built so far."""
+    if dis.opname[frame.f_code.co_code[frame.f_lasti]] in _UNPACKING:
+        return True  # The frame gets its traceback only afterwards.
+    return any(
+        type(one) is TracebackType and one.tb_lasti == frame.f_lasti for one in gc.get_referrers(frame)
+    )
 
 
 async def probe() -> None:

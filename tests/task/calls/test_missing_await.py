@@ -126,12 +126,20 @@ async def dropped_in_a_step(task, do):
 
 async def left_by_a_failed_step(task, do):
     async def in_turn():
-        calls = [refuse(), do("a")]
-        for call in calls:
+        for call in [refuse(), do("a")]:
             await call
 
     with suppress(KeyError):
         await in_turn()
+
+
+async def left_by_a_bad_argument(task, do):
+    with suppress(ValueError):
+        await task.gather(do("a"), do(str(int("x"))))
+    with suppress(ValueError):
+        await task.gather(*[do(str(int(text))) for text in "12x"])
+    with suppress(ValueError):
+        await task.gather(*(do(str(int(text))) for text in "12x"))
 
 
 async def in_turn(permit, call):
@@ -191,6 +199,7 @@ async def freed_by_the_collector(task, do):
         closed,
         dropped_in_a_step,
         left_by_a_failed_step,
+        left_by_a_bad_argument,
         queued_in_the_main_branch,
         queued_in_a_failed_group,
         queued_in_a_lost_race,
