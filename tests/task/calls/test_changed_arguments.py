@@ -249,6 +249,43 @@ async def test_a_correct_program_is_not_held_back(ff, sim, program):
     assert await ending(sim, ff, await ff.submit(order), 70) == "completed"
 
 
+@pytest.mark.parametrize("changer", ["handler", "step"])
+async def test_a_change_that_another_branch_makes_meanwhile_is_repeated(ff, sim, changer):
+    async def read(order: Order, seconds: float) -> int:
+        await asyncio.sleep(seconds)
+        if changer == "step":
+            lower(order)
+        return order.total
+
+    @ff.handler
+    async def price(task: Task, order: Order) -> list[str]:
+        async def add(line, seconds):
+            await task.step(read, order, seconds)
+            order.lines.append(line)
+
+        await asyncio.gather(add("c", 0.04), add("a", 0), add("b", 0.02))
+        await task.sleep(60)
+        return sorted(order.lines)
+
+    state = await ending(sim, ff, run := await ff.submit(price, Order()), 61)
+    if changer == "step":
+        assert "has changed its arguments" in state
+    else:
+        assert (await run.result(), sim.warnings) == (["a", "b", "c"], [])
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+async def test_an_earlier_compensation_runs_unless_it_is_given_the_changed_object(ff, sim, did, is_given):
+    @ff.handler
+    async def order(task: Task, order: Order) -> None:
+        await task.on_rollback("refund", did.append, order if is_given else "seat")
+        await discount(order)
+        raise KeyError
+
+    state = await ending(sim, ff, await ff.submit(order, Order()), 1)
+    assert ("has changed" in state, did) == (is_given, [] if is_given else ["seat"])
+
+
 async def test_a_run_without_a_re_run_has_the_change(ff, sim):
     @ff.handler
     async def price(task: Task, order: Order) -> int:

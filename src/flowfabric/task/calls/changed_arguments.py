@@ -16,21 +16,23 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.codec.json_form import field_keys
 from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX
 from flowfabric.core.journal.contract import Rule
-from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.journal.slips import Slip
+from flowfabric.task.journal.slips import Lack, Slip
 from flowfabric.task.matching.fingerprints import fingerprinted_values, step_digest
-from flowfabric.task.matching.user_values import record_fields
+from flowfabric.task.matching.user_values import SCALARS, record_fields
 from flowfabric.task.step_definitions import unwrapped
+from flowfabric.util.classes import is_a
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.core.journal.roles import JournalKey
+    from flowfabric.task.journal.journal import JournalCall
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 
+LACKS_MAX: Final = 100
+"""How many lacking changes a re-run keeps track of. The first that remains holds it back."""
 _REMEDY: Final = "Let the step return the new value, or change a copy that it makes itself"
 
 
@@ -40,26 +42,28 @@ def captured_digest(runtime: Runtime, function: partial[Any]) -> int:
     return step_digest("", fingerprinted_values(partial(id, *captured))) if captured else 0
 
 
-def note_change(
-    runtime: Runtime, journal_key: JournalKey, function: partial[Any], result: Any
-) -> tuple[int, ...]:
+def note_change(runtime: Runtime, call: JournalCall, function: partial[Any], result: Any) -> tuple[int, ...]:
     """Warn of a step that has changed its arguments, and return the digests for its entry."""
     if str(getattr(function.func, "__module__", "")).startswith("flowfabric."):
         return ()  # An integration's step keeps its own state in its closure.
-    if result is None or not any(result is one for one in _arguments(runtime, function)):
+    is_returned = result is not None and any(result is one for one in _arguments(runtime, function))
+    # Only a re-run shows whether another branch has made the change. A map runs no code between its steps.
+    if not is_returned and (call.gated is not call or not _has_siblings(call)):
         code = getattr(function.func, "__code__", None)
         warn(
             log,
             Code.ARGUMENT_CHANGED,
-            f"the step {runtime.journal.shown(journal_key)} has changed its arguments or the handler's "
+            f"the step {call.shown()} has changed its arguments or the handler's "
             "variables. A re-run lacks that change, and is held back if the handler is strict",
             Rule.DETERMINISM.advice(_REMEDY),
-            place=journal_key[0].rpartition(" > ")[2] if code is None else repr(code),
+            place=call.name if code is None else repr(code),
         )
     return _digests(runtime, function)
 
 
-def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any], returns: Any) -> None:
+def repeat_change(
+    runtime: Runtime, call: JournalCall, entry: JournalEntry, function: partial[Any], returns: Any
+) -> None:
     """Repeat a recorded step's change of the argument that it has returned, and note any other as a slip."""
     journal, recorded = runtime.journal, entry.changed_arguments
     if journal.claim.has_earlier_rules or (digests := _digests(runtime, function)) == recorded:
@@ -71,19 +75,32 @@ def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any],
             with suppress(Exception):  # A field may be frozen.
                 _overwrite(argument, result)
             break
-    if journal.holds_slips and journal.slip is None and _digests(runtime, function) != recorded:
-        step = journal.shown((entry.name, entry.ordinal))
-        journal.slip = Slip(
-            Rule.DETERMINISM.cited(
-                f"{step} has changed its arguments or the handler's variables, and this re-run lacks that "
-                "change, which new code cannot restore. If the rest of the run does not need it, `waive` "
-                "the run",
-                _REMEDY,
-            ),
-            f"the run continues with the arguments as they were before {step}",
-        )
-        if is_inside_step() and not runtime.leased.lease.is_rehearsal:
-            journal.require_no_slip()  # The outer step would record a result that lacks the change.
+    if not journal.holds_slips or len(journal.lacks) >= LACKS_MAX or _digests(runtime, function) == recorded:
+        return
+    step, found = journal.shown((entry.name, entry.ordinal)), journal.compensations.found
+    reason = (
+        f"{step} has changed its arguments or the handler's variables, and this re-run lacks that change, "
+        "which new code cannot restore. If the rest of the run does not need it, `waive` the run"
+    )
+    slip = Slip(
+        Rule.DETERMINISM.cited(reason, _REMEDY), f"the run goes on with the values from before {step}"
+    )
+    earlier_count = len(found)
+
+    def concerns_rollback() -> bool:
+        """Return whether a compensation was registered after the step, or is given one of its values."""
+        changed = {id(one) for one in _arguments(runtime, function) if not is_a(one, SCALARS)}
+        given = (id(value) for one in found.values() for value in _arguments(runtime, one.call))
+        return len(found) > earlier_count or not changed.isdisjoint(given)
+
+    lack = Lack(slip, call.gated, lambda: _digests(runtime, function) != recorded, concerns_rollback)
+    journal.lacks = [*journal.lacks, lack]
+    if call.branch.is_in_step and not (_has_siblings(call) or runtime.leased.lease.is_rehearsal):
+        journal.require_no_slip()  # The outer step would record a result that lacks the change.
+
+
+def _has_siblings(call: JournalCall) -> bool:
+    return call.branch.gate is not None and bool(call.branch.gate.code.branches)
 
 
 def _captured(runtime: Runtime, function: partial[Any]) -> list[Any]:

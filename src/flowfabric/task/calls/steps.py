@@ -142,7 +142,7 @@ async def run_step(
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             if entry.changed_arguments:
-                repeat_change(runtime, entry, function, returns)
+                repeat_change(runtime, call, entry, function, returns)
             if register is not None:
                 await register(call, journal_key, journal.value_of(entry, returns))
             return journal.value_of(entry, returns)
@@ -169,7 +169,7 @@ async def run_step(
         if role is Role.STEP and (
             is_mutated or (captured and captured != captured_digest(runtime, function))
         ):
-            fields["changed_arguments"] = note_change(runtime, journal_key, function, value)
+            fields["changed_arguments"] = note_change(runtime, call, function, value)
         try:
             recording = journal.record_result(
                 journal_key,

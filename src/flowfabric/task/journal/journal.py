@@ -45,7 +45,7 @@ from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
-from flowfabric.task.journal.slips import Slip, missing_await
+from flowfabric.task.journal.slips import Lack, Slip, missing_await, still_lacking
 from flowfabric.task.journal.stopped_cleanup import StoppedCleanup
 from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
@@ -86,7 +86,7 @@ class Journal(Entries):
         version: the handler's version, if it has one.
         is_strict: whether a broken contract holds the run back.
         holds_slips: whether the checks that a run of an earlier edition is spared do so; see ``slips``.
-        slip: the slip that holds the run back before its next call or its end, if any.
+        lacks: the changes of recorded steps that a strict handler lacks.
         holds_misfits: whether code that does not fit the journal does so.
         checks_submissions: whether a new submission in the place of a recorded one is such a misfit.
         has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
@@ -94,7 +94,7 @@ class Journal(Entries):
     """
 
     has_read_run_state = False
-    slip: Slip | None = None
+    lacks: Sequence[Lack] = ()
     returned_failures: ReturnedFailures | None = None
     shielded: ShieldedSteps | None = None
     background: BackgroundWait | None = None
@@ -349,7 +349,7 @@ class Journal(Entries):
         self.require_unstopped(branch)
         if log is not None:
             await log.gate.begin(call.gated, is_wait=is_wait)
-        has_slip = self.run.dropped or self.slip
+        has_slip = self.run.dropped or self.lacks
         if has_slip or branch.cancel_scopes or self.compensations.replay or self.leased.lease.is_rehearsal:
             await self._block_if_repeating(call)
             self.require_no_slip()
@@ -376,12 +376,14 @@ class Journal(Entries):
             self.shielded.go_on(branch, call.follows)
 
     def require_no_slip(self) -> None:
-        """Hold a strict handler back if it has dropped a coroutine, or if ``slip`` is set.
+        """Hold a strict handler back if it has dropped a coroutine, or lacks a step's change.
 
-        A rollback goes on after a dropped coroutine, so that a run that is held back for it can be cancelled.
+        A rollback goes on, so that such a run can be cancelled, unless a compensation may need that change.
         """
-        is_dropped = self.run.dropped and self.holds_slips and self.claim.rollback is None
-        slip = missing_await(self.run.dropped) if is_dropped else self.slip
+        is_forward, self.lacks = self.claim.rollback is None, still_lacking(self.lacks)
+        slip = next((lack.slip for lack in self.lacks if is_forward or lack.concerns_rollback()), None)
+        if self.run.dropped and self.holds_slips and is_forward:
+            slip = missing_await(self.run.dropped)
         if slip is not None and not self.leased.lease.is_interrupted:
             self.leased.lease.hold_back(slip.reason, if_waived=slip.if_waived)
 
@@ -831,6 +833,8 @@ class JournalCall(Call):
 
         If the call has failed, its failure and its position in the event order are stored together.
         """
+        if self._journal.lacks:
+            self._journal.lacks = still_lacking(self._journal.lacks)
         super().deliver()
         if not (self.is_cancelled or isinstance(self.error, Interrupt)):
             self._report_failure()

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from flowfabric.reruns.calls import Call
 
 
 class Slip(NamedTuple):
@@ -19,3 +24,21 @@ def missing_await(call: str) -> Slip:
         "coroutine that is not needed",
         f"the run continues without {call}",
     )
+
+
+class Lack(NamedTuple):
+    """A change that a recorded step's arguments had when it ended, and that a re-run has not repeated.
+
+    Another branch may have made the change while the step ran. The re-run then repeats it before the step
+    returns, so a lack is tested again at each event until then.
+    """
+
+    slip: Slip
+    call: Call
+    remains: Callable[[], bool]
+    concerns_rollback: Callable[[], bool]
+
+
+def still_lacking(lacks: Sequence[Lack]) -> list[Lack]:
+    """Return the lacks without those that another branch has mended in time."""
+    return [lack for lack in lacks if lack.call.is_delivered or lack.remains()]

@@ -27,7 +27,7 @@ def check_return(runtime: Runtime, value: Any) -> None:
     journal = runtime.journal
     if type(value) is CoroutineType and journal.holds_slips:
         run.dropped = run.dropped or name_of(value)
-    if run.dropped or journal.slip:
+    if run.dropped or journal.lacks:
         journal.require_no_slip()
     if runtime.matcher.is_rerun and runtime.next_round is None and not runtime.leased.lease.is_interrupted:
         runtime.matcher.guard.require_steps()
@@ -38,7 +38,7 @@ def check_error(runtime: Runtime, error: BaseException) -> None:
     lease = runtime.leased.lease
     if not isinstance(error, Exception) or lease.claim.rollback or lease.is_rehearsal:
         return
-    if runtime.run.dropped or (runtime.has("journal") and runtime.journal.slip):
+    if runtime.run.dropped or (runtime.has("journal") and runtime.journal.lacks):
         runtime.journal.require_no_slip()
     if lease.is_waiting or (runtime.has("journal") and runtime.matcher.is_rerun):
         runtime.matcher.guard.require_progress(error)
