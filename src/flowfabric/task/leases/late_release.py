@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
+from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.task.leases.lease import LEASE_HOLDER, UNWIND_S, Stop
 
@@ -29,6 +30,7 @@ class LateRelease:
     _sending: asyncio.Task[None] | None = None
 
     def __init__(self, leased: LeasedEngine, command: DelayExecutionArgs | SuspendBranchesArgs) -> None:
+        check(command)  # The handler can still be given this error.
         self._leased, self._lease, self._command = leased, leased.lease, command
         self._timer = asyncio.get_running_loop().call_later(UNWIND_S, self._send_early, context=Context())
 
