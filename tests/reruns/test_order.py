@@ -157,12 +157,12 @@ async def test_code_that_skips_a_recorded_call_is_held_back_until_other_code_com
         await task.sleep(HOUR)
         await task.step("c", did.append, "c")
 
-    run = await begin(sim, app_of(order))
+    run = await begin(sim, app_of(order, strict=False))
     names[0] = "x"
     await sim.advance(HOUR)
     assert "'a[0]' came next before, but this re-run does not ask for it" in await why(sim, run)
     assert (await run.state(), did) == ("waiting", ["a", "b"])
-    await sim.deploy(app_of(order))
+    await sim.deploy(app_of(order, strict=False))
     await run.result()
     assert did == ["a", "b", "x", "c"]
 

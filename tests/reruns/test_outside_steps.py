@@ -148,7 +148,7 @@ async def test_a_step_that_a_deployment_has_removed_is_not_waited_for(sim, did):
                 ticker.cancel()
             await task.sleep(HOUR)
 
-        return app_of(order)
+        return app_of(order, strict=False)
 
     run = await begin(sim, order_with("one", "two", "three"))
     await sim.deploy(order_with("one", "three"))

@@ -121,7 +121,7 @@ async def test_a_stored_replay_has_a_form_in_which_an_earlier_release_repeats_no
     assert (view.filter, view.skips_completed, view.restarts_rolled_back) == (orders, True, True)
 
     bulk = await load_one(sim.engine.store, Bulk, spread_identity(bulk_id))
-    assert bulk.request == replace(request, keep_journal=True, filter=replace(orders, state="failed"))
+    assert (bulk.request.keep_journal, bulk.request.filter) == (True, replace(orders, state="failed"))
     assert bulk.progress.cursor is None
     await sim.advance(120)
     assert (await ff.engine.execute(AdvanceBulkArgs(bulk_id=bulk_id))).done == 3

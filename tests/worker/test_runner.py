@@ -272,6 +272,7 @@ async def test_a_handler_that_swallows_the_interrupt_completes_nothing(
 
     run = await ff.submit(swallowing)
     await until(lambda: "its result is not used" in caplog.text)
+    await sim.settle()
     assert await run.state() is PublicState.SUSPENDED
     await run.signal("go")
     assert await run.result() == "right"

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import FlowFabric, SyncTask, Task, step, sync
+from flowfabric import Fatal, FlowFabric, SyncTask, Task, step, sync
 from flowfabric.codec import Encrypt
 from tests.support.editions import earlier_workers
 
@@ -18,7 +18,9 @@ def app_with(name, url):
     @app.handler(version=2)
     async def order(task: Task) -> None:
         sys.stdout.write("noise\n")
-        await task.step(name.lower(), int)
+        if name is None:
+            raise Fatal("closed")
+        await task.step(name, int)
         await task.wait_for_signal("go")
 
     return app

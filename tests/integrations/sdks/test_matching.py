@@ -58,10 +58,8 @@ async def test_a_stream_from_another_address_is_held_back(two_runs, other):
 
 
 async def test_a_request_that_a_cache_has_saved_shifts_no_other(two_runs):
-    assert await two_runs(["GET /openapi.json", "GET /orders/42"], ["GET /orders/42"]) == (
-        ["GET /orders/42"],
-        0,
-    )
+    answers = await two_runs(["GET /openapi.json", "GET /orders/42"], ["GET /orders/42"], strict=False)
+    assert answers == (["GET /orders/42"], 0)
 
 
 async def test_a_request_that_a_cache_no_longer_saves_shifts_no_other(two_runs):

@@ -135,7 +135,7 @@ class HeldBackConformance(StoreSuite):
         await bed.execute(holding_back(claim, if_waived=""))
         refusal = await bed.refused(waiver)
         assert isinstance(refusal, errors.ExecutionNotEligible)
-        assert "would hold the run back too" in refusal.message
+        assert "with strict=False too" in refusal.message
 
     async def test_a_waiver_lasts_as_long_as_the_journal(self, bed: Bed) -> None:
         held = await _held(bed, policy=ExecutionPolicy(retry_policy=RetryPolicy(max_retries=1)))

@@ -403,6 +403,6 @@ async def test_a_revoked_person_stays_revoked_when_the_question_changes(ff, sim)
 
 
 @pytest.mark.parametrize("of", [[], ["ada"]])
-async def test_a_notification_for_nobody_is_reported(ask, caplog, of):
+async def test_a_notification_for_nobody_holds_the_run_back(ask, caplog, of):
     await ask(of=of, notify=Mails().send)
-    assert ("`notify` is never called" in caplog.text) is (not of)
+    assert ("`notify` would never be called" in caplog.text) is (not of)

@@ -43,7 +43,7 @@ async def journal_of(sim, run):
         (ValueError(), {"retry_on": [OSError]}, 1),
         (TimeoutError(), {"retry_on": ["timeout"]}, 1),
         (Retry(category="busy"), {"retry_on": ["busy"]}, 4),
-        (Retry(), {"retry_on": ["busy"]}, 1),
+        (Retry(), {"retry_on": ["busy"]}, 4),
         (Retry(category="busy"), {"retries": 2, "give_up_on": ["busy"]}, 1),
         (ValueError(), {"retries": 2, "give_up_on": [OSError]}, 3),
         (ValueError(), {"give_up_on": [OSError]}, 1),

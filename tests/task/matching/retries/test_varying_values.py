@@ -165,7 +165,7 @@ async def test_a_local_cache_that_steps_fill_repeats_no_item(finish, did):
         cache = {}
         await loop(task, lambda item: task.step(f"price {item}", lambda: price(item, cache)))
 
-    await finish(job, "work b")
+    await finish(job, "work b", strict=False)
     assert sorted(did) == once_each("work", "mark")
 
 
@@ -175,7 +175,7 @@ async def test_the_empty_cache_of_a_new_process_repeats_no_item(sim, start, did)
     async def job(task: Task):
         await loop(task, lambda item: task.step(f"price {item}", price, item, cache))
 
-    run = await start(job, "work b")
+    run = await start(job, "work b", strict=False)
     await sim.settle()
     cache.clear()
     await run.result()
