@@ -158,6 +158,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """The failing calls, which replace those that the run lists. None leaves that list as it is."""
     expects_cleanup: bool = False
     """Whether the handler waits where a cancellation runs steps, as inside ``try`` with ``finally``."""
+    has_seen_cleanup: bool = False
+    """Whether it has made a call there while it unwound for this wait."""
 
     @property
     def is_single_wait(self) -> bool:

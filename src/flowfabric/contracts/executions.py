@@ -329,6 +329,8 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     """The failing calls, which replace those that the run lists. None leaves that list as it is."""
     expects_cleanup: bool | None = None
     """See ``SuspendBranchesArgs``. None keeps what the run's earlier commands have said."""
+    has_seen_cleanup: bool = False
+    """See ``SuspendBranchesArgs``."""
 
     def validate(self) -> None:
         """Require a fence for recording a sleep."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import sys
 import threading
@@ -17,6 +18,7 @@ from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import Branch, Try, is_inside_step
+from flowfabric.reruns.lifetimes.cleanups import is_in_cleanup_step
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.reruns.sync.threads import CallingThread
@@ -171,9 +173,10 @@ class Runtime:
     def has_cleanup_steps(self) -> bool:
         """Whether a cancellation must wait for the running handler, and then run its clean-up blocks."""
         handler = self._deployment.handler
-        return (
-            not self.claim.has_earlier_rules and handler is not None and has_cleanup_steps(handler.function)
-        )
+        if self.claim.has_earlier_rules or handler is None or not has_cleanup_steps(handler.function):
+            return False
+        self.leased.lease.is_in_cleanup_step = functools.partial(is_in_cleanup_step, self.run)
+        return True
 
     @Part
     def _basis(self) -> int:

@@ -2,12 +2,16 @@
 
 import asyncio
 import threading
+import time
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import Context
 
 import anyio
 import pytest
 
 from flowfabric import Fatal, SyncTask, Task, errors, quorum, step
+from flowfabric.task.base import runtime_of
+from flowfabric.task.calls import rollback as rollbacks
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.editions import earlier_workers
@@ -759,6 +763,148 @@ async def test_an_expiry_during_a_step_runs_the_block_once(ff, do, release, did,
         view = await (await ff.submit(job)).wait()
         await until(lambda: "free" in did)
     assert (view.public_state, did) == ("expired", ["hold", "free"])
+
+
+async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, do, did):
+    async def free():
+        did.append("begun")
+        await run.cancel("unwanted")
+        await until(lambda: runtime_of(tasks[0]).leased.lease.stop_reason)
+        await asyncio.sleep(0.02)
+        did.append("ended")
+
+    @ff.handler
+    async def job(task: Task):
+        tasks.append(task)
+        try:
+            await do("work")
+        finally:
+            await task.step("free", free)
+            await do("tell")
+        await do("too late")
+
+    tasks = []
+    run = await ff.submit(job, delay=1)
+    await sim.advance(1)
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["work", "begun", "ended", "tell"])
+
+
+# Re-runs that are slow or take another path
+
+
+@pytest.fixture(params=["waiting", "in a step", "between steps"])
+def cancel_guarded(request, ff, sim, do):
+    """A function that cancels a run inside its block. The rollback's re-run first awaits ``before``."""
+
+    async def cancel_guarded(before, **options):
+        @ff.handler(**options)
+        async def job(task: Task):
+            await task.on_rollback("refund", do, "refund")
+            await do("hold")
+            if is_inside.is_set():
+                await before()
+            try:
+                is_inside.set()
+                if request.param == "waiting":
+                    await task.wait_for_signal("paid")
+                elif request.param == "in a step":
+                    await task.step("work", asyncio.Event().wait)
+                else:
+                    await asyncio.sleep(3_600)
+            finally:
+                await do("free")
+
+        is_inside = asyncio.Event()
+        run = await ff.submit(job)
+        await is_inside.wait()
+        await (sim.settle() if request.param == "waiting" else asyncio.sleep(0.02))
+        await run.cancel("unwanted")
+        await sim.settle()
+        return run
+
+    return cancel_guarded
+
+
+@pytest.mark.parametrize("obstacle", ["lock", "set-up"])
+async def test_the_rollback_waits_for_a_rerun_that_is_slow(cancel_guarded, did, monkeypatch, obstacle):
+    async def before():
+        if obstacle == "set-up":
+            return await asyncio.to_thread(time.sleep, 0.1)
+        places = asyncio.Semaphore(0)
+        Context().run(asyncio.get_running_loop().call_later, 0.1, places.release)
+        return await places.acquire()
+
+    monkeypatch.setattr(rollbacks, "GRACE_S", 0.01)
+    monkeypatch.setattr("flowfabric.task.calls.cleanup.PATIENCE_S", 5)
+    run = await cancel_guarded(before)
+    assert (await run.state(), did) == ("cancelled", ["hold", "free", "refund"])
+
+
+async def fail_in_rerun():
+    fail()
+
+
+async def test_a_missed_block_holds_the_rollback_back_until_it_is_reached(cancel_guarded, sim, did):
+    async def before():
+        if is_down:
+            fail()
+
+    is_down = True
+    run = await cancel_guarded(before)
+    assert "finally block" in (await run.explain()).sentence
+    assert did == ["hold"]
+    is_down = False
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["hold", "free", "refund"])
+
+
+@pytest.mark.parametrize("remedy", ["waive", "not strict", "no rollback"])
+async def test_a_run_with_a_missed_block_can_be_ended(cancel_guarded, did, remedy):
+    run = await cancel_guarded(fail_in_rerun, strict=remedy != "not strict")
+    if remedy == "no rollback":
+        await run.cancel("freed by hand", rollback=False)
+        assert (await run.state(), did) == ("cancelled", ["hold"])
+        return
+    if remedy == "waive":
+        await run.waive()
+    assert ((await run.wait()).failure_category, did) == ("rollback_failed", ["hold", "refund"])
+
+
+async def test_a_block_that_a_signal_has_made_needless_is_not_missed(ff, sim, do, did):
+    @ff.handler
+    async def job(task: Task):
+        is_paid = False
+        try:
+            is_paid = await task.wait_for_signal("paid")
+        finally:
+            if not is_paid:
+                await do("free")
+        await do("ship")
+
+    run = await started(ff, sim, job)
+    await ff.pause_lane("default")
+    await run.signal("paid", 1)
+    await run.cancel("unwanted")
+    await ff.resume_lane("default")
+    await sim.settle()
+    assert (await run.state(), did) == ("cancelled", [])
+
+
+async def test_a_block_that_an_earlier_lease_of_the_rollback_has_run_is_not_missed(ff, sim, do, did):
+    async def charge():
+        await run.cancel("unwanted")
+
+    @ff.handler
+    async def job(task: Task):
+        await task.on_rollback("refund", task.sleep, 60)
+        try:
+            await task.step("charge", charge)
+        finally:
+            await do("free")
+        fail()
+
+    run = await ff.submit(job, delay=1)
+    await sim.advance(100)
+    assert (await run.state(), did) == ("cancelled", ["free"])
 
 
 # Other runs

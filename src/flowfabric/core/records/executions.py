@@ -13,6 +13,7 @@ from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.journal import FORMAT_5, FORMAT_6
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.replies import AwaitedValue
+from flowfabric.contracts.rollback import SeenCleanup
 from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
@@ -661,6 +662,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The first own names in the journal's latest list of left steps, each with ``LeftStep.is_lost``."""
     expects_cleanup: bool = False
     """Whether clean-up steps are the reason for ``expects_compensation``, which 0.2.0 honours too."""
+    seen_cleanup: SeenCleanup | None = None
+    """Set if a worker has seen a clean-up call, and no step has ended since."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -761,9 +764,10 @@ class Execution(Record, rename=SHORT_NAMES):
         """Whether ``expects_compensation`` comes from the last round, and not from clean-up steps."""
         return self.expects_compensation and self.restart_count > 0 and not self.expects_cleanup
 
-    def expect_cleanup(self, *, is_expected: bool) -> None:
+    def expect_cleanup(self, *, is_expected: bool, is_seen: bool = False) -> None:
         """Store whether a cancellation must run clean-up steps. ``self`` must be an editable copy."""
         self.expects_cleanup = self.expects_compensation = is_expected
+        self.seen_cleanup = SeenCleanup.AT_CALL if is_seen else None
 
     @property
     def has_full_rollback(self) -> bool:

@@ -224,7 +224,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         reset_lost_leases(execution)
         note_progress(work, execution)
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
-    execution.expect_cleanup(is_expected=args.expects_cleanup)
+    execution.expect_cleanup(is_expected=args.expects_cleanup, is_seen=args.has_seen_cleanup)
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom

@@ -189,6 +189,9 @@ def _update_cleanup(work: Work, execution: Execution, role: str, *, is_expected:
         execution = work.edit(execution)
         execution.expect_cleanup(is_expected=is_expected)
     rollback = execution.rollback
+    if execution.seen_cleanup and role in (*CLEANUP_ROLES, Role.FAILURE):
+        execution = work.edit(execution)
+        execution.seen_cleanup = None  # The handler has reached the block, or may have left it.
     if rollback is None or rollback.has_cleaned_up or execution.compensations or is_stopping(execution):
         return
     if role in CLEANUP_ROLES:

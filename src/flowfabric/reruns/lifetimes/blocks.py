@@ -44,12 +44,30 @@ def frames_of_thread(ident: int) -> Iterator[FrameType]:
 
 def frames_of_task(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     """Yield the frames of the coroutines that a blocked asyncio task awaits, except FlowFabric's own."""
+    return (frame for frame in _awaited_frames(task) if not _is_own(frame))
+
+
+def callers_of_step(task: asyncio.Task[Any]) -> list[FrameType]:
+    """Return those of the ``frames_of_task`` that await a step, without the frames of the step itself."""
+    callers: list[FrameType] = []
+    for frame in _awaited_frames(task):
+        if not _is_own(frame):
+            callers.append(frame)
+        elif frame.f_code.co_name == "run_step":
+            return callers
+    return []
+
+
+def _is_own(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(_OWN)
+
+
+def _awaited_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     coroutine: Any = task.get_coro()
     while hasattr(coroutine, "wrapped"):
         coroutine = coroutine.wrapped
     while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame) is not None:
-        if not str(frame.f_globals.get("__name__")).startswith(_OWN):
-            yield frame
+        yield frame
         coroutine = coroutine.cr_await
 
 

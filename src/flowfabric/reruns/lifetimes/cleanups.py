@@ -17,7 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.awaits import GENERATOR_STEPS
 from flowfabric.reruns.branches import CoroutineWrapper
-from flowfabric.reruns.lifetimes.blocks import EXIT_METHODS, frames_of_task, frames_of_thread, is_in_block
+from flowfabric.reruns.lifetimes.blocks import (
+    EXIT_METHODS,
+    callers_of_step,
+    frames_of_task,
+    frames_of_thread,
+    is_in_block,
+)
 
 if TYPE_CHECKING:
     import asyncio
@@ -108,6 +114,11 @@ def is_cleaning_up(run: BranchingRun) -> bool:
         for frame in frames_of_task(task)
         if run.waiting[task] or frame.f_code.co_name not in EXIT_METHODS
     )
+
+
+def is_in_cleanup_step(run: BranchingRun) -> bool:
+    """Return whether a handler awaits a step that it has called in a clean-up block."""
+    return any(is_in_block(callers_of_step(task)) for task in _tasks_of(run))
 
 
 def _tasks_of(run: BranchingRun) -> list[asyncio.Task[Any]]:

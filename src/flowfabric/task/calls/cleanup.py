@@ -8,6 +8,8 @@ Once the re-run has reached the end of its journal:
 
 ``journal.cleanup`` decides which calls are admitted meanwhile. They are recorded like any others, so a later
 lease of the rollback repeats none of them.
+
+If a worker has seen a clean-up call, the re-run gets time to reach its block, and has to make such a call.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from flowfabric.contracts.rollback import SeenCleanup
+from flowfabric.core.journal.contract import Rule
 from flowfabric.reruns.awaits import Join, State
+from flowfabric.reruns.lifetimes.cleanups import may_clean_up
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch
@@ -24,21 +29,67 @@ if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
 PATIENCE_S: Final = 30.0
-"""How long a cancelled handler with clean-up steps may work between two calls."""
+"""How long a cancelled handler with clean-up steps may work between two calls, or to reach its block."""
 GRACE_S: Final = 1.0
 """The same limit for any other handler, which may hang at the point where it was originally cancelled."""
+BLOCK: Final = "finally"
+"""The name under which a missed block is listed among the failed compensations."""
 POLL_S: Final = 0.002
 POLL_S_MAX: Final = 0.05
 
 
-async def clean_up(runtime: Runtime, handler: asyncio.Task[None]) -> None:
-    """Cancel the re-run of a handler, which runs in the given task, and wait for its clean-up blocks."""
+def is_on_its_way(runtime: Runtime, handler: asyncio.Task[None]) -> bool:
+    """Return whether the re-run of a handler has yet to enter a block in which a call was seen."""
+    cleanup, seen, run = runtime.journal.cleanup, runtime.claim.seen_cleanup, runtime.run
+    if cleanup is None or seen is None or handler.done():
+        return False
+    if any(run.state_of(task) is State.LOCK for task in run.own_branches()) and not cleanup.has_arrived:
+        return True
+    # Between calls, the re-run may hang where the handler was cancelled.
+    return not ((cleanup.has_arrived or seen is SeenCleanup.BETWEEN_CALLS) and may_clean_up(run))
+
+
+def _falls_short(runtime: Runtime, handler: asyncio.Task[None], raised: BaseException | None) -> bool:
+    """Return whether a re-run has left out a recorded call, has failed by itself, or has run out of time."""
+    return (
+        runtime.matcher.last_unreached(None) is not None
+        or (raised is not None and not runtime.journal.origin_of(raised)[0])
+        or (is_on_its_way(runtime, handler) and runtime.run.has_busy_branches(at_locks=True))
+    )
+
+
+def _require_block(runtime: Runtime, raised: BaseException | None) -> Exception:
+    """Hold back a strict or versioned rollback that has missed a clean-up block, or else return its error."""
+    problem = (
+        "the rollback has not reached a call that the handler makes in a finally block or a context manager"
+    )
+    if raised is not None:
+        problem += f", because its re-run has raised {type(raised).__name__}"
+    remedy = (
+        "Restore the code, and let its path depend only on its input and the results of calls. "
+        "Otherwise clean up by hand, and cancel the run without a rollback"
+    )
+    reason, journal = Rule.DETERMINISM.cited(problem, remedy), runtime.journal
+    if journal.holds_misfits:
+        otherwise = "the compensations run, the block does not, and the run ends as rollback_failed"
+        runtime.leased.lease.hold_back(reason, if_waived="" if journal.version else otherwise)
+    return LookupError(reason)
+
+
+async def clean_up(runtime: Runtime, handler: asyncio.Task[None], raised: BaseException | None) -> None:
+    """Cancel the re-run of a handler, which runs in the given task, and wait for its clean-up blocks.
+
+    ``raised`` is the exception that has ended the re-run, if any.
+    """
     journal, compensations = runtime.journal, runtime.journal.compensations
     cleanup, replay = journal.cleanup, compensations.replay
     assert cleanup is not None
     assert replay is not None
     compensations.pass_added, journal.repeats_failures = None, False
     journal.root_log.gate.close()
+    seen = runtime.claim.seen_cleanup
+    # A re-run that gets further than the handler did may rightly leave the block without a call.
+    is_owed = seen is SeenCleanup.IN_STEP or (seen is not None and _falls_short(runtime, handler, raised))
     if cleanup.begin():
         await _until_at_rest(runtime, cleanup, [handler])
     replay.is_stopped = True
@@ -67,7 +118,9 @@ async def clean_up(runtime: Runtime, handler: asyncio.Task[None]) -> None:
     cleanup.end()
     if not cleanup.abandoned:
         journal.cleanup = None
-    compensations.cleanup_failures = [(name, error) for name, error in cleanup.errors if _is_uncaught(error)]
+    compensations.cleanup_failures = [(name, one) for name, one in cleanup.errors if _is_uncaught(one)]
+    if is_owed and not cleanup.has_calls:
+        compensations.cleanup_failures = [(BLOCK, _require_block(runtime, raised))]
 
 
 async def _until_at_rest(runtime: Runtime, cleanup: RollbackCleanup, tasks: list[asyncio.Task[Any]]) -> None:

@@ -50,7 +50,7 @@ from flowfabric.reruns.branches import active_branch, begin_member
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.reruns.variables import WithVariables
-from flowfabric.task.calls.cleanup import clean_up
+from flowfabric.task.calls.cleanup import PATIENCE_S, clean_up, is_on_its_way
 from flowfabric.task.calls.registrations import CHANGED, store_registrations
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.cleanup import RollbackCleanup
@@ -290,14 +290,15 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     replay = compensations.replay
     assert replay is not None
     ending = "no answer"
+    raised: BaseException | None = None
 
     async def run_handler() -> None:
-        nonlocal ending
+        nonlocal ending, raised
         try:
             await handler()
             ending = "a result"
         except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
-            ending = summary(error)
+            ending, raised = summary(error), error
 
     is_same_code = functools.cache(runtime.has_recorded_with_this_code)
     has_returned = runtime.claim.has_fixed_result and runtime.earlier_attempt is None
@@ -308,24 +309,9 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
     with engine_code():
         try:
-            until = time.monotonic() + REPLAY_S
-            while time.monotonic() < until:
-                # A function may use variables that the handler has set just before it returned.
-                is_opening = not (compensations.registered or compensations.is_past_opening)
-                has_all = running.done() if has_returned or is_opening else not compensations.has_unreached
-                if journal.cleanup is not None and runtime.matcher.last_unreached(None):
-                    has_all = False  # The blocks around the last recorded call are yet to be entered.
-                goes_on = await _is_at_work(runtime, at_locks=not has_all)
-                if compensations.passable and not is_same_code():
-                    goes_on |= await _is_at_work(runtime, at_locks=False) or _pass_added_calls(
-                        runtime, must_return=(has_returned or is_opening) and not running.done()
-                    )
-                if not goes_on:
-                    break
-                if has_all and not gate.is_busy:
-                    until = min(until, time.monotonic() + GRACE_S)
+            await _until_journal_ends(runtime, running, is_same_code, has_returned=has_returned)
             if journal.cleanup is not None:
-                await clean_up(runtime, running)
+                await clean_up(runtime, running, raised)
         finally:
             compensations.pass_added = None
             gate.close()
@@ -337,6 +323,33 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     if compensations.passing_to and runtime.matcher.last_unreached(compensations.passing_to):
         compensations.unstored = compensations.unstored_before_passing
     return ending
+
+
+async def _until_journal_ends(
+    runtime: Runtime, running: asyncio.Task[None], is_same_code: Callable[[], bool], *, has_returned: bool
+) -> None:
+    """Wait until the re-run in a task has reached all that the rollback needs, or gets no further."""
+    journal, gate = runtime.journal, runtime.journal.root_log.gate
+    compensations = journal.compensations
+    until, patient_until = time.monotonic() + REPLAY_S, time.monotonic() + PATIENCE_S
+    while time.monotonic() < until:
+        # A function may use variables that the handler has set just before it returned.
+        is_opening = not (compensations.registered or compensations.is_past_opening)
+        has_all = running.done() if has_returned or is_opening else not compensations.has_unreached
+        if journal.cleanup is not None and runtime.matcher.last_unreached(None):
+            has_all = False  # The blocks around the last recorded call are yet to be entered.
+            patient_until = time.monotonic() + PATIENCE_S
+        elif time.monotonic() < patient_until and is_on_its_way(runtime, running):
+            has_all, until = False, max(until, patient_until)
+        goes_on = await _is_at_work(runtime, at_locks=not has_all)
+        if compensations.passable and not is_same_code():
+            goes_on |= await _is_at_work(runtime, at_locks=False) or _pass_added_calls(
+                runtime, must_return=(has_returned or is_opening) and not running.done()
+            )
+        if not goes_on:
+            break
+        if has_all and not gate.is_busy:
+            until = min(until, time.monotonic() + GRACE_S)
 
 
 def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:

@@ -54,10 +54,11 @@ class RollbackCleanup:
         open_calls: the admitted calls that have not ended, each with its branch's scopes from before.
         errors: the names and the errors of those that have failed.
         has_calls: whether any call has been admitted.
+        has_arrived: whether the re-run has made a new call, so that a branch is at the end of its journal.
         abandoned: the asyncio tasks that are blocked for good, because they have swallowed every refusal.
     """
 
-    has_calls = False
+    has_calls = has_arrived = False
 
     def __init__(self, compensations: Compensations, run: BranchingRun) -> None:
         replay, undoing = compensations.replay, compensations.undoing
@@ -109,6 +110,7 @@ class RollbackCleanup:
 
     async def until_admitted(self, call: Call) -> None:
         """Block a new clean-up call until ``begin``. Return at once for any other call."""
+        self.has_arrived |= not (call.is_optional or self._has_begun)
         if self._undoing in call.branch.cancel_scopes or self._site_of(call.branch) is None:
             return
         if not self._has_begun:

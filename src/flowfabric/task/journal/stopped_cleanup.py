@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.rollback import SeenCleanup
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.policies import may_retry
 from flowfabric.handlers.error_conditions import TIMEOUT
 from flowfabric.reruns.branches import Member, current_tries
-from flowfabric.reruns.calls import engine_code
+from flowfabric.reruns.calls import current_call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.lifetimes.blocks import is_unwinding
+from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
 from flowfabric.task.journal.cleanup_warnings import IN_RACE_OR_STEP, MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import Phase, Stop
@@ -65,6 +66,8 @@ class StoppedCleanup:
                 problem = MAY_BE_SKIPPED
         elif is_suspended or lease.phase is Phase.HANDING_OVER:
             lease.has_cleanup_calls |= not branch.is_in_step
+            if is_suspended and not branch.is_in_step:
+                lease.seen_cleanup = SeenCleanup.AT_CALL
             is_in_race = any(isinstance(scope, Member) and scope.race_size for scope in branch.cancel_scopes)
             if is_suspended and (branch.is_in_step or is_in_race):
                 problem = IN_RACE_OR_STEP
@@ -75,7 +78,21 @@ class StoppedCleanup:
         """Return whether a stopped handler's new step is clean-up that has to run now, without a record."""
         if branch.is_in_step:
             return any(one.is_unrecorded for one in current_tries())
-        return is_unwinding(sys.exception() or branch.exception) and await self._place() is Place.HERE
+        is_stopped = is_unwinding(sys.exception() or branch.exception)
+        if is_stopped or is_in_block(own_frames(sys._getframe())):  # noqa: SLF001 - it is documented
+            self._note_step(branch)
+        return is_stopped and await self._place() is Place.HERE
+
+    def _note_step(self, branch: Branch) -> None:
+        """Keep the fact that a stopped handler has a clean-up step, which its rollback has to reach."""
+        lease = self._leased.lease
+        has_lost = any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
+        if has_lost or branch.framework is not None or not getattr(current_call.get(), "is_step", False):
+            return
+        if lease.stop_reason is Stop.ROLLBACK or not lease.cancellations:
+            lease.seen_cleanup = SeenCleanup.AT_CALL
+        else:
+            lease.seen_cleanup = SeenCleanup.IN_STEP if lease.was_in_step else SeenCleanup.BETWEEN_CALLS
 
     async def require_own(self, call: Call, branch: Branch) -> None:
         """Raise ``LeaseLostInterrupt`` for a stopped handler's new call that belongs into the rollback."""

@@ -49,7 +49,8 @@ class LateRelease:
     async def _send(self, *, expects_cleanup: bool) -> None:
         if self._lease.stop_reason is Stop.CRASH:
             return
-        command = replace(self._command, expects_cleanup=expects_cleanup)
+        is_seen = self._lease.seen_cleanup is not None
+        command = replace(self._command, expects_cleanup=expects_cleanup, has_seen_cleanup=is_seen)
         outcome: Any = await self._leased.report(command)
         if isinstance(outcome, BranchesAnswered):
             # A wait has ended meanwhile, and only a re-run can return from it.
@@ -61,5 +62,6 @@ class LateRelease:
                     delay_until=0,
                     source=LEASE_HOLDER,
                     expects_cleanup=expects_cleanup,
+                    has_seen_cleanup=is_seen,
                 )
             )

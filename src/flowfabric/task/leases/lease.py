@@ -52,9 +52,10 @@ from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, HeldBackIn
 from flowfabric.task.leases.writes import WriteCount
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.contracts.rollback import SeenCleanup
     from flowfabric.reruns.branches import Try
     from flowfabric.task.leases.logs import LogBuffer
     from flowfabric.task.leases.pool_wait import PoolWait
@@ -66,6 +67,9 @@ LEASE_HOLDER: Final = "lease_holder"
 
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
+CLEANUP_SHARE: Final = 0.9
+"""The share of a lease's time until which a rollback's stop waits for a running clean-up step."""
+CLEANUP_POLL_S: Final = 0.01
 SWALLOWED_MAX: Final = 100
 """How many calls of a stopped handler are cancelled. Later ones get an interrupt, which ends a loop."""
 
@@ -201,6 +205,10 @@ class Lease:
         stay: the short sleeps, or None if every sleep releases the lease.
         release: the release for a wait that is put off until the handler has unwound, if any.
         has_cleanup_calls: whether the handler has made a call while it unwound for a wait or a hand-over.
+        seen_cleanup: where it was interrupted, if it has then made a call that a rollback has to repeat.
+        was_in_step: whether a step was running when a stop cancelled the handler.
+        is_in_cleanup_step: a function that tells whether a step of a clean-up block is running, if the
+            handler is known to have such steps.
     """
 
     phase = Phase.HELD
@@ -218,7 +226,9 @@ class Lease:
     logs: LogBuffer | None = None
     shields: Shields | None = None
     left_steps: LeftSteps | None = None
-    has_registered = has_cleanup_calls = False
+    has_registered = has_cleanup_calls = was_in_step = False
+    is_in_cleanup_step: Callable[[], bool] | None = None
+    seen_cleanup: SeenCleanup | None = None
     release: PendingRelease | None = None
     _cancelled_calls = 0
     observer: Observer | None = None
@@ -346,7 +356,7 @@ class Lease:
 
     def end(self) -> None:
         """Record that the run is over, so that no later stop cancels its asyncio task."""
-        self.task = None
+        self.task = self.is_in_cleanup_step = None
         if self.phase in _OPEN:
             self.phase = Phase.ENDED
 
@@ -356,7 +366,7 @@ class Lease:
         if self.task is not None and not self.cancellations:
             if self.phase is not Phase.SUSPENDED:
                 log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
-            self.cancellations = 1
+            self.cancellations, self.was_in_step = 1, bool(self.steps)
             self.task.cancel()
 
     def note_stop(self, reason: Stop) -> None:
@@ -398,6 +408,20 @@ class Lease:
         if self.phase is Phase.SUSPENDED and self.task is not None:
             # The renewal may have been on its way when the lease was released, so the cleanup has just begun.
             self.task.get_loop().call_later(UNWIND_S, self._stop_unwinding, reason, context=Context())
+        elif "awaits_rollback" in refusal.details and self.is_in_cleanup_step is not None:
+            self.note_stop(reason)
+            self._stop_after_cleanup_step(reason)
+        else:
+            self.stop(reason)
+
+    def _stop_after_cleanup_step(self, reason: Stop) -> None:
+        """Let a running clean-up step finish while the lease lasts, or the rollback would repeat it."""
+        if self.task is None:
+            return
+        has_time = time.monotonic() - self.asked_at < CLEANUP_SHARE * self.claim.lease_ttl_ms / 1_000
+        if has_time and self.is_in_cleanup_step is not None and self.is_in_cleanup_step():
+            loop = self.task.get_loop()
+            loop.call_later(CLEANUP_POLL_S, self._stop_after_cleanup_step, reason, context=Context())
         else:
             self.stop(reason)
 

@@ -267,7 +267,9 @@ class Runner:
         if lease.has_compensations and lease.stop_reason is not None:
             current_guard.set(None)
             warn_of_late_stop(lease)
-            stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
+            stopped = BeginRollbackArgs(
+                execution_id=claim.execution_id, fence=claim.fence, seen_cleanup=lease.seen_cleanup
+            )
             # An error from this command can be ignored: either no rollback is pending, or the rollback starts
             # when the lease expires.
             with suppress(errors.FlowFabricError):

@@ -97,7 +97,7 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
     note_wait(work, execution, args.retried_tries)
     yield_lease(work, execution, WORKER_DELAY, delay_blocker(work, until, BlockingReason.WAITING_FOR_DELAY))
     if args.expects_cleanup is not None:
-        execution.expect_cleanup(is_expected=args.expects_cleanup)
+        execution.expect_cleanup(is_expected=args.expects_cleanup, is_seen=args.has_seen_cleanup)
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     outcome = ExecutionDelayed(

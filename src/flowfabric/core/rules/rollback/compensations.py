@@ -155,6 +155,7 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
     assert execution.rollback is not None
     # A worker that reports its stop has itself listed the steps that it has left.
     execution.rollback = replace(execution.rollback, shielded_steps=())
+    execution.seen_cleanup = args.seen_cleanup or execution.seen_cleanup
     make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 

@@ -516,7 +516,7 @@ def suspend_attempt(
     """Release the lease and suspend the execution until a signal, an operator or a timeout resumes it."""
     release_lease(work, execution, "suspend")
     note_progress(work, execution)
-    execution.expects_compensation = execution.expects_cleanup = False
+    execution.expect_cleanup(is_expected=False)
     execution.has_unchecked_input &= execution.rollback is not None
     reset_lost_leases(execution)
     interrupt_attempt(work, execution, suspension_id)
@@ -710,7 +710,8 @@ def forget_journal(execution: Execution) -> None:
     execution.compensations = execution.on_end_count = execution.child_count = execution.drift_count = 0
     execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
     execution.earlier_ends = execution.undone_count = 0
-    execution.has_shielded = execution.expects_compensation = execution.expects_cleanup = False
+    execution.has_shielded = False
+    execution.expect_cleanup(is_expected=False)
     execution.lost_steps = execution.left_step_names = ()
     execution.rollback = execution.first_drift = None
     execution.published_waitpoint_ids = execution.background_failures = ()
