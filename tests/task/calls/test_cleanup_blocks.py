@@ -789,6 +789,30 @@ async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, d
     assert ((await run.wait()).public_state, did) == ("cancelled", ["work", "begun", "ended", "tell"])
 
 
+@pytest.mark.parametrize("has_rollback", [False, True])
+@pytest.mark.parametrize("call", ["step", "map"])
+async def test_a_running_steps_own_block_runs_whole(ff, sim, do, did, call, has_rollback):
+    async def rent(item):
+        try:
+            await do("rent")
+            await asyncio.Event().wait()
+        finally:
+            await do("stop")
+            await do("free")
+
+    @ff.handler
+    async def job(task: Task):
+        if has_rollback:
+            await task.on_rollback("refund", int)
+        await (task.step(rent, 1) if call == "step" else task.map(rent, [1]))
+
+    run = await ff.submit(job)
+    await until(lambda: did)
+    await run.cancel("unwanted")
+    await sim.settle()
+    assert (await run.state(), did) == ("cancelled", ["rent", "stop", "free"])
+
+
 # Re-runs that are slow or take another path
 
 

@@ -4,6 +4,7 @@
 - If the run is ending with a rollback, they are refused, because the rollback makes and records them.
 - If the store has ended the run at once, because it knew of no such block, nobody else will run them. Steps
   are then tried once without a record, and other calls are skipped.
+- So are the steps in the blocks of a running step's own function, which no rollback calls again.
 """
 
 from __future__ import annotations
@@ -76,9 +77,11 @@ class StoppedCleanup:
 
     async def is_last_chance(self, branch: Branch) -> bool:
         """Return whether a stopped handler's new step is clean-up that has to run now, without a record."""
-        if branch.is_in_step:
-            return any(one.is_unrecorded for one in current_tries())
         is_stopped = is_unwinding(sys.exception() or branch.exception)
+        if branch.is_in_step:
+            return any(one.is_unrecorded for one in current_tries()) or (
+                is_stopped and await self._place() is not Place.UNDER_LEASE
+            )
         if is_stopped or is_in_block(own_frames(sys._getframe())):  # noqa: SLF001 - it is documented
             self._note_step(branch)
         return is_stopped and await self._place() is Place.HERE
