@@ -176,7 +176,7 @@ async def test_an_exception_that_is_listed_is_retried(ff, sim, retry_on, error, 
     [
         ([ConnectionError], OSError()),
         ([ConnectionError], Offline.ConnectionError()),
-        ([ConnectionError], Retry()),
+        ([ConnectionError], Retry(category="busy")),
         ([Exception], Fatal()),
     ],
     ids=str,

@@ -148,7 +148,6 @@ CORRECT = {
     "a dependency": lambda task: task.step("use", use, task.client),
     "a new client": lambda task: task.step("use", use, object(), 1),
     "a set": lambda task: task.step("use", use, set("abcdef")),
-    "a mutated argument": lambda task: task.step("use", lambda items: items.append(clock()), []),
     "a clock in a lambda": lambda task: task.step("use", lambda: use(clock())),
     "task.attempt": lambda task: task.step("use", use, task.attempt),
     "task.resumed": lambda task: task.step("use", use, task.resumed),

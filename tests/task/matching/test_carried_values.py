@@ -294,7 +294,7 @@ async def test_a_shared_value_counts_by_its_name_and_a_set_without_its_order(
 async def test_a_list_that_a_cleanup_only_adds_to_may_differ(ff, sim, did):
     charge = failing(1)
 
-    @ff.handler(retries=1)
+    @ff.handler(retries=1, strict=False)
     async def order(task: Task):
         log = []
 

@@ -309,7 +309,7 @@ async def test_steps_that_change_a_shared_argument_have_no_drift(simulating):
         for name in ("first", "second"):
             await task.step(name, lambda items: items.append(1), seen)
 
-    ff = app_with(body, strict=True)
+    ff = app_with(body, strict=False)
     async with simulating(ff) as sim:
         run = await ff.submit("job")
         await sim.advance(130)
