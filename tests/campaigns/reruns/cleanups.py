@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from tests.campaigns.reruns.sagas import SagaTrial
+from tests.campaigns.reruns.sagas import ROLLBACKS, SagaTrial
 
 IN_A_BLOCK = """
 body = main
@@ -19,6 +19,8 @@ async def main(at):
 
 class CleanupTrial(SagaTrial):
     """A trial whose block must run once, whether or not its steps have ``undo=``."""
+
+    endings = ROLLBACKS
 
     def __init__(self, program, cache="off"):
         block = IN_A_BLOCK.replace("async ", "").replace("await ", "") if program.is_plain else IN_A_BLOCK

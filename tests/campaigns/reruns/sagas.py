@@ -8,15 +8,17 @@ from dataclasses import replace
 
 from tests.campaigns.reruns.trial import Trial
 
-ENDINGS = ("cancelled at its end", "cancelled in a step", "failed in a step", "completed", "completed")
+ROLLBACKS = ("cancelled at its end", "cancelled in a step", "failed in a step")
 
 
 class SagaTrial(Trial):
-    """A trial with one of ``ENDINGS``. A run that is cancelled in a step meets its disturbance too."""
+    """A trial with one of ``endings``. A run that is cancelled in a step meets its disturbance too."""
+
+    endings = (*ROLLBACKS, "completed", "completed")
 
     def __init__(self, program, cache="off"):
         chance = random.Random(f"{program.seed} saga")
-        self.ending, self.cancelled_at = chance.choice(ENDINGS), chance.randint(1, program.at_step + 2)
+        self.ending, self.cancelled_at = chance.choice(self.endings), chance.randint(1, program.at_step + 2)
         fails = self.ending == "failed in a step"
         disturbance = "retry" if fails else program.disturbance
         is_rolled_back = self.ending != "completed"
