@@ -6,13 +6,15 @@ from flowfabric.util.warning_codes import Code
 from tests.project.docs.pages import PAGES, blocks, name_of
 from tests.project.docs.running import calls_of_the_command, parse_commands, read_documents, with_needs
 
+SHOWN_MISTAKES = {"docs/how-it-works.md": {"argument_changed"}}
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [with_needs(page) for page in PAGES if blocks(page, "python")], ids=name_of)
 async def test_the_python_of_a_page_runs(page, run_page, caplog):
     await run_page(page)
     warned = {str(code) for code in Code if f"[{code}]" in caplog.text} - {"storage_unsafe"}
-    assert not warned, caplog.text
+    assert warned == SHOWN_MISTAKES.get(name_of(page), set()), caplog.text
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if any(calls_of_the_command(page))], ids=name_of)
