@@ -97,15 +97,13 @@ def finally_lines(code: CodeType) -> frozenset[int]:
     bytecode = dis.Bytecode(code)
     table = getattr(bytecode, "exception_entries", ())
     instructions = [one for one in bytecode if one.opname not in ("NOP", "EXTENDED_ARG")]
+    handlers = {offset: entry.target for entry in table for offset in range(entry.start, entry.end, 2)}
 
     def targets_of(offset: int) -> list[int]:
         """Return the exception handlers around an instruction, innermost first."""
         targets: list[int] = []
-        for _ in table:
-            target = next((entry.target for entry in table if entry.start <= offset < entry.end), None)
-            if target is None:
-                break
-            targets.append(offset := target)
+        while offset in handlers and len(targets) < len(table):
+            targets.append(offset := handlers[offset])
         return targets
 
     around = [(one, targets_of(one.offset)) for one in instructions]
