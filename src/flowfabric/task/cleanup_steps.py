@@ -11,6 +11,7 @@ import dis
 import inspect
 import sys
 from contextlib import suppress
+from functools import partial
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
@@ -89,7 +90,7 @@ def _values_of(function: FunctionType, names: Collection[str]) -> Iterator[Any]:
         with suppress(ValueError):  # The cell is empty.
             scope |= {name: cell.cell_contents} if name in names else {}
     for value in scope.values():
-        yield value
+        yield value.func if type(value) is partial else value
         # A static look-up runs no property, and does not load a lazy object.
         yield from (inspect.getattr_static(value, name, None) for name in names)
 

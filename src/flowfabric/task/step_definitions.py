@@ -72,6 +72,16 @@ def definition_of(function: Any) -> StepDefinition | None:
     return found if type(found) is StepDefinition and found.declared is function else None
 
 
+def bind(function: Any, /, *args: Any, **keywords: Any) -> functools.partial[Any]:
+    """Return a function's call, which has the same arguments in every run.
+
+    Python merges the arguments of an inner partial only until any code has looked at its ``__dict__``.
+    """
+    if type(function) is functools.partial and not vars(function):
+        function = functools.partial(function.func, *function.args, **function.keywords)
+    return functools.partial(function, *args, **keywords)
+
+
 def unwrapped(call: functools.partial[Any]) -> tuple[Any, tuple[Any, ...], dict[str, Any], bool]:
     """Return the function inside partials and ``to_thread``, its arguments, and whether it had the latter."""
     function: Any = call.func
@@ -114,7 +124,7 @@ def declared_call(call: functools.partial[Any], given: StepOptions) -> DeclaredC
         owner, args = args[:1], args[1:]
     if owner:
         function, undo = MethodType(function, *owner), undo and MethodType(undo, *owner)
-    undo = None if undo is None else functools.partial(undo, *args, **keywords)
+    undo = None if undo is None else bind(undo, *args, **keywords)
     if has_runner and options.in_thread:
         function, args = asyncio.to_thread, (function, *args)
         options = dataclasses.replace(options, in_thread=False)

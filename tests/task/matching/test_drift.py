@@ -1,5 +1,6 @@
 """Drift is reported once in every app, and holds a strict app's run back. Correct handlers have none."""
 
+import functools
 from contextlib import AsyncExitStack
 
 import pytest
@@ -314,3 +315,18 @@ async def test_steps_that_change_a_shared_argument_have_no_drift(simulating):
         run = await ff.submit("job")
         await sim.advance(130)
         assert (await run.state(), await drift_of(sim, run)) == ("completed", [])
+
+
+@pytest.mark.parametrize("call", ["step", "map"])
+async def test_a_shared_partial_has_no_drift_after_a_look_at_its_attributes(ff, sim, call):
+    shared = functools.partial(use, "shared")
+
+    @ff.handler
+    async def job(task: Task):
+        await (task.map(shared, [1]) if call == "map" else task.step("use", shared, 1))
+        vars(shared)
+        await task.sleep(60)
+
+    run = await ff.submit(job)
+    await sim.advance(61)
+    assert (await run.state(), await drift_of(sim, run)) == ("completed", [])

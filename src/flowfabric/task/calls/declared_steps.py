@@ -23,7 +23,7 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
-from flowfabric.task.step_definitions import DeclaredCall, declared_call
+from flowfabric.task.step_definitions import DeclaredCall, bind, declared_call
 from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
@@ -89,8 +89,8 @@ class MappedSteps:
         named = function.func if isinstance(function, functools.partial) else function
         self._runtime, self.options = runtime, options
         self.name: str = getattr(named, "__name__", type(named).__name__)
-        self.whole = functools.partial(function, items)
-        self.calls = [functools.partial(function, item) for item in items]
+        self.whole = bind(function, items)
+        self.calls = [bind(function, item) for item in items]
         self.undos: list[Undo] = []
         if (declared := declared_call(self.whole, options)) is not None:
             self.whole, self.options = declared.call, declared.options

@@ -23,7 +23,7 @@ from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
-from flowfabric.task.step_definitions import definition_of, unwrapped
+from flowfabric.task.step_definitions import bind, definition_of, unwrapped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -52,11 +52,11 @@ def named_call(
     """
     if not callable(first):
         if callable(second):
-            return first, functools.partial(second, *args, **kwargs)
+            return first, bind(second, *args, **kwargs)
         if second is not ABSENT:
             raise _no_function("step", first, second)
         raise _no_function("step", first) if isinstance(first, str) else _no_function("step", "name", first)
-    call = functools.partial(first, *(args if second is ABSENT else (second, *args)), **kwargs)
+    call = bind(first, *(args if second is ABSENT else (second, *args)), **kwargs)
     named, *_ = unwrapped(call)
     if (definition := definition_of(getattr(named, "__func__", named))) is not None:
         return definition.name, call
@@ -75,7 +75,7 @@ def call_of(
         TypeError: the name is missing, or the function has been called instead of passed.
     """
     if callable(function) and not callable(name):
-        return functools.partial(function, *args, **kwargs)
+        return bind(function, *args, **kwargs)
     if callable(name):
         own = getattr(name, "__name__", "function")
         raise TypeError(
