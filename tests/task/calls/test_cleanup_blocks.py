@@ -791,7 +791,7 @@ async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, d
 
 @pytest.mark.parametrize("has_rollback", [False, True])
 @pytest.mark.parametrize("call", ["step", "map"])
-async def test_a_running_steps_own_block_runs_whole(ff, sim, do, did, call, has_rollback):
+async def test_a_running_steps_own_block_runs_whole(ff, sim, do, did, *, call, has_rollback):
     async def rent(item):
         try:
             await do("rent")
