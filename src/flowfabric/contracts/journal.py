@@ -300,6 +300,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """See ``JournalEntry.changed_arguments``."""
     is_optional: bool = False
     """See ``JournalEntry.is_optional``."""
+    is_cleanup: bool = False
+    """Whether a stopped handler has run the step in a clean-up block."""
     undone_step: UndoneStep | None = None
     """The step to report in a ``step_undone`` event, unless this entry is already recorded."""
     background_failure: BackgroundFailure | None = None

@@ -44,7 +44,7 @@ from flowfabric.contracts.limits import (
 from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import Partition, PartitionKey, parse_partition_key
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
-from flowfabric.contracts.rollback import RollbackCause, RollbackInfo, SeenCleanup
+from flowfabric.contracts.rollback import RollbackCause, RollbackInfo
 from flowfabric.contracts.states import AttemptType, TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
 from flowfabric.errors import InvalidInput
@@ -374,8 +374,8 @@ class ClaimedWork(Value):
     """The edition of the rules by which the handler runs; see ``ClaimBatchArgs``."""
     runs_cleanup: bool = False
     """Whether the rollback first runs the steps of the handler's ``finally`` blocks and context managers."""
-    seen_cleanup: SeenCleanup | None = None
-    """Set if a worker has seen a call in those blocks, so that the rollback has to reach them."""
+    has_seen_cleanup: bool = False
+    """Whether a worker has seen a call in those blocks, so that the rollback has to reach them."""
 
     @property
     def has_earlier_rules(self) -> bool:
@@ -514,6 +514,8 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     """The ordinals of ``shielded_steps``, by which the store leaves out those that are recorded by now."""
     expects_cleanup: bool = False
     """See ``RecordStepArgs``."""
+    is_cleaning_up: bool = False
+    """Whether a stopped handler is finishing a step or a clean-up block, for which its rollback waits."""
 
 
 class StopReported(Outcome, tag="Reported"):

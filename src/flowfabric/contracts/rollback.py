@@ -18,18 +18,6 @@ from flowfabric.contracts.ids import (
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.states import TerminalOutcome
-from flowfabric.contracts.words import Word
-
-
-class SeenCleanup(Word):
-    """Where a handler was interrupted before it made a call in a clean-up block."""
-
-    IN_STEP = "in_step"
-    """In a step that was not recorded, so that a re-run gets no further."""
-    AT_CALL = "at_call"
-    """At a wait or another call, which may have ended since."""
-    BETWEEN_CALLS = "between_calls"
-    """In its own code."""
 
 
 class RollbackInfo(Value):
@@ -107,8 +95,10 @@ class BeginRollbackArgs(Command[BeginRollbackResult]):
 
     execution_id: ExecutionId
     fence: LeaseFence
-    seen_cleanup: SeenCleanup | None = None
-    """Set if the handler has left a clean-up step to the rollback."""
+    has_seen_cleanup: bool = False
+    """Whether the handler has left a clean-up step to the rollback."""
+    has_run_blocks: bool = False
+    """Whether it has run its clean-up blocks to their ends instead."""
 
 
 class CompensationClaimed(Outcome, tag="Claimed"):

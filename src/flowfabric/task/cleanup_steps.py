@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 FUNCTIONS_MAX: Final = 200
 """The number of functions after which a search gives up."""
+_OTHER_CALLS: Final = frozenset({"call", "map", "submit"})
+"""They count only in the block itself, because many other functions have these names."""
 _STACKS: Final = frozenset({"ExitStack", "AsyncExitStack"})
 _CALLBACKS: Final = frozenset({"callback", "push_async_callback"})
 
@@ -54,7 +56,9 @@ def _search(handler: FunctionType) -> bool:
 
 
 def _names_step(function: FunctionType, names: set[str], package: str) -> bool:
-    """Return whether some names of a function lead to a declared step, or to ``task.step``."""
+    """Return whether some names of a function lead to a declared step, or to a call of ``task``."""
+    if not _OTHER_CALLS.isdisjoint(names):
+        return True
     values = list(_values_of(function, names))
     for other in _reachable(values, package):
         own = _all_names_in(other)

@@ -171,7 +171,10 @@ class Runtime:
 
     @Part
     def has_cleanup_steps(self) -> bool:
-        """Whether a cancellation must wait for the running handler, and then run its clean-up blocks."""
+        """Whether a cancellation must wait for the running handler, and then run its clean-up blocks.
+
+        If so, the lease learns how to tell that a step of such a block is running.
+        """
         handler = self._deployment.handler
         if self.claim.has_earlier_rules or handler is None or not has_cleanup_steps(handler.function):
             return False

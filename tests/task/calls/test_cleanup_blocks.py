@@ -9,7 +9,7 @@ from contextvars import Context
 import anyio
 import pytest
 
-from flowfabric import Fatal, SyncTask, Task, errors, quorum, step
+from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors, quorum, step
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls import rollback as rollbacks
 from flowfabric.testing import crash_at_each_step, simulate
@@ -765,7 +765,8 @@ async def test_an_expiry_during_a_step_runs_the_block_once(ff, do, release, did,
     assert (view.public_state, did) == ("expired", ["hold", "free"])
 
 
-async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, do, did):
+@pytest.mark.parametrize("call", ["directly", "gather"])
+async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, do, did, call):
     async def free():
         did.append("begun")
         await run.cancel("unwanted")
@@ -779,7 +780,7 @@ async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, d
         try:
             await do("work")
         finally:
-            await task.step("free", free)
+            await (asyncio.gather(task.step(free)) if call == "gather" else task.step(free))
             await do("tell")
         await do("too late")
 
@@ -813,10 +814,128 @@ async def test_a_running_steps_own_block_runs_whole(ff, sim, do, did, *, call, h
     assert (await run.state(), did) == ("cancelled", ["rent", "stop", "free"])
 
 
+@pytest.mark.parametrize("ending", ["cancelled", "expired"])
+async def test_the_block_of_a_running_handler_sees_its_variables(ff, sim, do, did, ending):
+    @ff.handler
+    async def job(task: Task):
+        await task.on_rollback("refund", do, "refund")
+        if did:
+            return  # The re-run takes another path.
+        words = []
+
+        async def generate():
+            words.append("half")
+            did.append("begun")
+            await asyncio.Event().wait()
+
+        try:
+            await task.step(generate)
+        finally:
+            await do(f"save {words}" if words else "apologise")
+            await do("free")
+
+    run = await ff.submit(job, deadline=0.3 if ending == "expired" else None)
+    await until(lambda: did)
+    if ending == "cancelled":
+        await run.cancel("unwanted")
+    assert ((await run.wait()).public_state, did) == (ending, ["begun", "save ['half']", "free", "refund"])
+    assert [one.name for one in await run.steps()].count("do") == 2
+
+
+async def test_the_rerun_takes_no_other_path_through_a_finished_block(ff, sim, do, did):
+    @ff.handler
+    async def job(task: Task):
+        await do("hold")
+        is_first = len(did) == 1
+        try:
+            await task.step("work", asyncio.Event().wait)
+        finally:
+            await task.step("save" if is_first else "apologise", did.append, is_first)
+
+    run = await ff.submit(job)
+    await until(lambda: did)
+    await asyncio.sleep(0.02)
+    await run.cancel("unwanted")
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["hold", True])
+    with pytest.raises(errors.ReplayNotAllowed):
+        await run.replay(keep_journal=True)
+
+
+async def test_the_slower_block_of_a_gather_is_not_started_twice(ff, sim, do, did):
+    async def free(item):
+        did.append(f"free {item}")
+        await asyncio.to_thread(time.sleep, 0.05 * item)
+
+    async def rent(task, item):
+        await do("rent")
+        try:
+            await task.step("work", asyncio.Event().wait)
+        finally:
+            await task.step(free, item)
+
+    @ff.handler
+    async def job(task: Task):
+        await asyncio.gather(rent(task, 0), rent(task, 1))
+
+    run = await ff.submit(job)
+    await until(lambda: len(did) == 2)
+    await asyncio.sleep(0.02)
+    await run.cancel("unwanted")
+    assert ((await run.wait()).public_state, sorted(did[2:])) == ("cancelled", ["free 0", "free 1"])
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", ["build", "free"])
+async def test_a_rollback_waits_for_a_sync_step_that_outlasts_the_lease(did, slow):
+    ff = FlowFabric("memory://")
+
+    @step
+    def do(what: str) -> None:
+        did.append(what)
+        time.sleep(2.5 if what == slow else 0)
+        did.append("done")
+
+    @ff.handler
+    def job(task: SyncTask):
+        do("hold")
+        try:
+            do("build")
+        finally:
+            do("free")
+
+    async with ff, ff.worker(lease_ttl_ms=1_000):
+        run = await ff.submit(job)
+        await until(lambda: slow in did)
+        await run.cancel("unwanted")
+        assert (await run.wait()).public_state == "cancelled"
+    assert did == ["hold", "done", "build", "done", "free", "done"]
+
+
+async def test_a_cancellation_during_a_step_runs_the_child_of_a_block(ff, sim, did):
+    @ff.handler
+    async def free():
+        did.append("free")
+
+    @ff.handler
+    async def job(task: Task):
+        await task.step("hold", did.append, "hold")
+        try:
+            await task.step("work", asyncio.Event().wait)
+        finally:
+            await task.call(free)
+
+    run = await ff.submit(job)
+    await until(lambda: did)
+    await asyncio.sleep(0.02)
+    await run.cancel("unwanted")
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["hold", "free"])
+
+
 # Re-runs that are slow or take another path
 
 
-@pytest.fixture(params=["waiting", "in a step", "between steps"])
+@pytest.fixture(params=["waiting", "in a step"])
 def cancel_guarded(request, ff, sim, do):
     """A function that cancels a run inside its block. The rollback's re-run first awaits ``before``."""
 
@@ -831,11 +950,10 @@ def cancel_guarded(request, ff, sim, do):
                 is_inside.set()
                 if request.param == "waiting":
                     await task.wait_for_signal("paid")
-                elif request.param == "in a step":
-                    await task.step("work", asyncio.Event().wait)
                 else:
-                    await asyncio.sleep(3_600)
+                    await task.step("work", asyncio.Event().wait)
             finally:
+                await task.note(stage="freeing")  # It leaves a running handler's block to the re-run.
                 await do("free")
 
         is_inside = asyncio.Event()

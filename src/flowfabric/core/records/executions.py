@@ -13,7 +13,6 @@ from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.journal import FORMAT_5, FORMAT_6
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.replies import AwaitedValue
-from flowfabric.contracts.rollback import SeenCleanup
 from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
@@ -254,8 +253,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """Whether the handler is re-run even without a registered compensation, because it may reach one."""
     shielded_steps: tuple[str, ...] = ()
     """The shielded steps that were running, until they are recorded or their worker reports its stop."""
-    has_cleaned_up: bool = False
-    """Whether a clean-up block has undone the steps of an execution without compensations."""
+    has_run_blocks: bool = False
+    """Whether the stopped handler has run its clean-up blocks, so that the re-run must not."""
 
 
 class PastAttempt(Record):
@@ -662,8 +661,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """The first own names in the journal's latest list of left steps, each with ``LeftStep.is_lost``."""
     expects_cleanup: bool = False
     """Whether clean-up steps are the reason for ``expects_compensation``, which 0.2.0 honours too."""
-    seen_cleanup: SeenCleanup | None = None
-    """Set if a worker has seen a clean-up call, and no step has ended since."""
+    has_seen_cleanup: bool = False
+    """Whether a worker has seen a clean-up call, and no step has ended since."""
+    has_cleaned_up: bool = False
+    """Whether a clean-up block has released something after a cancellation or an expiry."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -767,7 +768,7 @@ class Execution(Record, rename=SHORT_NAMES):
     def expect_cleanup(self, *, is_expected: bool, is_seen: bool = False) -> None:
         """Store whether a cancellation must run clean-up steps. ``self`` must be an editable copy."""
         self.expects_cleanup = self.expects_compensation = is_expected
-        self.seen_cleanup = SeenCleanup.AT_CALL if is_seen else None
+        self.has_seen_cleanup = is_seen
 
     @property
     def has_full_rollback(self) -> bool:

@@ -132,7 +132,7 @@ def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
     then replayed.
     """
     is_rolled_back = original.has_full_rollback or original.is_undone_elsewhere
-    if original.rollback is not None and original.rollback.has_cleaned_up:
+    if original.has_cleaned_up:
         # A clean-up block does not say which step it undoes.
         return any(entry.role in CLEANUP_ROLES or entry.compensation is not None for entry in entries)
     return any(

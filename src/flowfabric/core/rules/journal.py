@@ -163,9 +163,8 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
             note_entry(work, execution, entry)
         if (failed_try or execution.failing) and not must_stop:
             _update_failing(work, args, entry)
-        expects_cleanup = step is not None and step.expects_cleanup
-        if expects_cleanup or execution.expects_compensation or execution.rollback:
-            _update_cleanup(work, work.execution(args.execution_id), role, is_expected=expects_cleanup)
+        if (step and step.expects_cleanup) or execution.expects_compensation or execution.rollback:
+            _update_cleanup(work, work.execution(args.execution_id), role, step)
         if execution.has_unchecked_input and execution.rollback is None:
             work.edit(execution).has_unchecked_input = False
         if execution.lost_leases and entry.process is None and role not in (Role.CAUGHT_UP, Role.ENDING):
@@ -182,20 +181,20 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop, era=era)
 
 
-def _update_cleanup(work: Work, execution: Execution, role: str, *, is_expected: bool) -> None:
-    """Note what a new entry shows: that a cancellation needs a re-run, or that a rollback has cleaned up."""
+def _update_cleanup(work: Work, execution: Execution, role: str, step: RecordStepArgs | None) -> None:
+    """Note what a new entry shows: that a cancellation needs a re-run, or that a block has cleaned up."""
+    is_expected = step is not None and step.expects_cleanup
     has_opened = execution.is_opening and role in (Role.STEP, Role.SLEEP, Role.TRY)
     if has_opened or (is_expected and not execution.expects_cleanup):
         execution = work.edit(execution)
         execution.expect_cleanup(is_expected=is_expected)
-    rollback = execution.rollback
-    if execution.seen_cleanup and role in (*CLEANUP_ROLES, Role.FAILURE):
+    if execution.has_seen_cleanup and role in (*CLEANUP_ROLES, Role.FAILURE):
         execution = work.edit(execution)
-        execution.seen_cleanup = None  # The handler has reached the block, or may have left it.
-    if rollback is None or rollback.has_cleaned_up or execution.compensations or is_stopping(execution):
-        return
-    if role in CLEANUP_ROLES:
-        work.edit(execution).rollback = replace(rollback, has_cleaned_up=True)
+        execution.has_seen_cleanup = False  # The handler has reached the block, or may have left it.
+    is_in_rerun = execution.rollback is not None and not is_stopping(execution)
+    is_cleanup = role in CLEANUP_ROLES and (is_in_rerun or (step is not None and step.is_cleanup))
+    if is_cleanup and not (execution.has_cleaned_up or execution.compensations):
+        work.edit(execution).has_cleaned_up = True
 
 
 def _update_failing(work: Work, args: RecordStepArgs | RecordSleepArgs, entry: JournalRecord) -> None:

@@ -47,15 +47,13 @@ def frames_of_task(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     return (frame for frame in _awaited_frames(task) if not _is_own(frame))
 
 
-def callers_of_step(task: asyncio.Task[Any]) -> list[FrameType]:
-    """Return those of the ``frames_of_task`` that await a step, without the frames of the step itself."""
-    callers: list[FrameType] = []
+def frames_outside_steps(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """Yield the ``frames_of_task`` up to the first step."""
     for frame in _awaited_frames(task):
         if not _is_own(frame):
-            callers.append(frame)
+            yield frame
         elif frame.f_code.co_name == "run_step":
-            return callers
-    return []
+            return
 
 
 def _is_own(frame: FrameType) -> bool:

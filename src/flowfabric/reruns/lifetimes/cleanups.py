@@ -19,9 +19,9 @@ from flowfabric.reruns.awaits import GENERATOR_STEPS
 from flowfabric.reruns.branches import CoroutineWrapper
 from flowfabric.reruns.lifetimes.blocks import (
     EXIT_METHODS,
-    callers_of_step,
     frames_of_task,
     frames_of_thread,
+    frames_outside_steps,
     is_in_block,
 )
 
@@ -117,8 +117,15 @@ def is_cleaning_up(run: BranchingRun) -> bool:
 
 
 def is_in_cleanup_step(run: BranchingRun) -> bool:
-    """Return whether a handler awaits a step that it has called in a clean-up block."""
-    return any(is_in_block(callers_of_step(task)) for task in _tasks_of(run))
+    """Return whether a step is running while the handler is in a clean-up block."""
+    # The exit of AnyIO's task group only waits for its tasks.
+    return run.has_busy_steps() and is_in_block(
+        frame
+        for task in _tasks_of(run)
+        if task is run.task or not run.own_branches()[task].is_in_step
+        for frame in frames_outside_steps(task)
+        if not str(frame.f_globals.get("__name__")).startswith("anyio.")
+    )
 
 
 def _tasks_of(run: BranchingRun) -> list[asyncio.Task[Any]]:

@@ -18,7 +18,6 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from flowfabric.contracts.rollback import SeenCleanup
 from flowfabric.core.journal.contract import Rule
 from flowfabric.reruns.awaits import Join, State
 from flowfabric.reruns.lifetimes.cleanups import may_clean_up
@@ -40,13 +39,10 @@ POLL_S_MAX: Final = 0.05
 
 def is_on_its_way(runtime: Runtime, handler: asyncio.Task[None]) -> bool:
     """Return whether the re-run of a handler has yet to enter a block in which a call was seen."""
-    cleanup, seen, run = runtime.journal.cleanup, runtime.claim.seen_cleanup, runtime.run
-    if cleanup is None or seen is None or handler.done():
+    cleanup = runtime.journal.cleanup
+    if cleanup is None or not runtime.claim.has_seen_cleanup or handler.done():
         return False
-    if any(run.state_of(task) is State.LOCK for task in run.own_branches()) and not cleanup.has_arrived:
-        return True
-    # Between calls, the re-run may hang where the handler was cancelled.
-    return not ((cleanup.has_arrived or seen is SeenCleanup.BETWEEN_CALLS) and may_clean_up(run))
+    return not (cleanup.has_arrived and may_clean_up(runtime.run))
 
 
 def _falls_short(runtime: Runtime, handler: asyncio.Task[None], raised: BaseException | None) -> bool:
@@ -87,9 +83,8 @@ async def clean_up(runtime: Runtime, handler: asyncio.Task[None], raised: BaseEx
     assert replay is not None
     compensations.pass_added, journal.repeats_failures = None, False
     journal.root_log.gate.close()
-    seen = runtime.claim.seen_cleanup
     # A re-run that gets further than the handler did may rightly leave the block without a call.
-    is_owed = seen is SeenCleanup.IN_STEP or (seen is not None and _falls_short(runtime, handler, raised))
+    is_owed = runtime.claim.has_seen_cleanup and _falls_short(runtime, handler, raised)
     if cleanup.begin():
         await _until_at_rest(runtime, cleanup, [handler])
     replay.is_stopped = True

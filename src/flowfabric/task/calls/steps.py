@@ -17,6 +17,7 @@ from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.changed_arguments import captured_digest, note_change, repeat_change
 from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
+from flowfabric.task.calls.stopped_steps import as_cleanup
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
@@ -152,8 +153,10 @@ async def run_step(
         await call.raise_stored_failure(function.func)
 
         # Run
-        if journal.leased.lease.stop_reason and await journal.stopped_cleanup.is_last_chance(call.branch):
-            return await Tries(runtime, call, journal_key, options, invoke).without_record(function)
+        if journal.leased.lease.stop_reason and (
+            cleanup := await as_cleanup(runtime, call, journal_key, options, invoke, is_plain=not fields)
+        ):
+            return await cleanup(function)
         await runtime.begin()
         runtime.matcher.before_running(journal_key, fingerprint)
         await journal.leased.confirm()

@@ -1,7 +1,9 @@
 """The calls that a handler makes in its clean-up blocks while a wait or a stop unwinds it.
 
 - Those made for a wait or a hand-over have no effect, but show that a cancellation needs a rollback.
-- If the run is ending with a rollback, they are refused, because the rollback makes and records them.
+- If the run is ending with a rollback, a cancelled async handler runs and records their steps, because only
+  it has the variables of the interrupted work. From the first other call or failure on, they are refused,
+  and the rollback's re-run makes them.
 - If the store has ended the run at once, because it knew of no such block, nobody else will run them. Steps
   are then tried once without a record, and other calls are skipped.
 - So are the steps in the blocks of a running step's own function, which no rollback calls again.
@@ -11,26 +13,28 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import suppress
+import time
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.rollback import SeenCleanup
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.policies import may_retry
 from flowfabric.handlers.error_conditions import TIMEOUT
 from flowfabric.reruns.branches import Member, current_tries
-from flowfabric.reruns.calls import current_call, engine_code
+from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
 from flowfabric.task.journal.cleanup_warnings import IN_RACE_OR_STEP, MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.leases.engine import LEASE_LOST
-from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.leases.lease import CLEANUP_POLL_S, Phase, Stop
 
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
     from flowfabric.handlers import Handler
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.calls import Call
@@ -42,6 +46,8 @@ class Place(Enum):
 
     HERE = auto()
     """In this handler, without a record."""
+    BEFORE_ROLLBACK = auto()
+    """In this handler, which keeps its lease and records them."""
     ELSEWHERE = auto()
     """In the rollback, unless the cancellation has skipped that."""
     UNDER_LEASE = auto()
@@ -52,6 +58,8 @@ class StoppedCleanup:
     """The clean-up calls of one handler that is unwinding."""
 
     _asking: asyncio.Task[Place] | None = None
+    _has_left_calls = False
+    _running = 0
 
     def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None) -> None:
         self._leased, self._handler = leased, handler
@@ -67,42 +75,65 @@ class StoppedCleanup:
                 problem = MAY_BE_SKIPPED
         elif is_suspended or lease.phase is Phase.HANDING_OVER:
             lease.has_cleanup_calls |= not branch.is_in_step
-            if is_suspended and not branch.is_in_step:
-                lease.seen_cleanup = SeenCleanup.AT_CALL
+            lease.has_seen_cleanup |= is_suspended and not branch.is_in_step
             is_in_race = any(isinstance(scope, Member) and scope.race_size for scope in branch.cancel_scopes)
             if is_suspended and (branch.is_in_step or is_in_race):
                 problem = IN_RACE_OR_STEP
         if problem is not None and branch.framework is None:  # Users cannot move a framework's call.
             warn_of_cleanup(problem, self._handler, name)
 
-    async def is_last_chance(self, branch: Branch) -> bool:
-        """Return whether a stopped handler's new step is clean-up that has to run now, without a record."""
-        is_stopped = is_unwinding(sys.exception() or branch.exception)
+    async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool) -> Place:
+        """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``."""
+        lease, is_stopped = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
         if branch.is_in_step:
-            return any(one.is_unrecorded for one in current_tries()) or (
+            is_here = any(one.is_unrecorded for one in current_tries()) or (
                 is_stopped and await self._place() is not Place.UNDER_LEASE
             )
-        if is_stopped or is_in_block(own_frames(sys._getframe())):  # noqa: SLF001 - it is documented
-            self._note_step(branch)
-        return is_stopped and await self._place() is Place.HERE
+            return Place.HERE if is_here else Place.UNDER_LEASE
+        place = await self._place() if is_stopped else Place.UNDER_LEASE
+        is_live = lease.cancellations and lease.phase is Phase.HELD and not self._has_left_calls
+        if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not _has_lost(branch):
+            return place
+        return place if place is Place.HERE else Place.UNDER_LEASE
 
-    def _note_step(self, branch: Branch) -> None:
-        """Keep the fact that a stopped handler has a clean-up step, which its rollback has to reach."""
+    @contextmanager
+    def before_rollback(self) -> Generator[None, None, None]:
+        """Enclose the try and the record of a clean-up step. If it fails, the rollback runs it again."""
         lease = self._leased.lease
-        has_lost = any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
-        if has_lost or branch.framework is not None or not getattr(current_call.get(), "is_step", False):
-            return
-        if lease.stop_reason is Stop.ROLLBACK or not lease.cancellations:
-            lease.seen_cleanup = SeenCleanup.AT_CALL
-        else:
-            lease.seen_cleanup = SeenCleanup.IN_STEP if lease.was_in_step else SeenCleanup.BETWEEN_CALLS
+        lease.has_run_blocks = not self._has_left_calls
+        self._running += 1
+        try:
+            yield
+        except BaseException as error:
+            self._leave_to_rollback()
+            lease.has_seen_cleanup = True
+            if isinstance(error, Exception):
+                raise LeaseLostInterrupt("the rollback tries this clean-up step again") from error
+            raise
+        finally:
+            self._running -= 1
+
+    async def until_steps_end(self) -> None:
+        """Wait for such steps in other branches, which ``asyncio.gather`` leaves behind."""
+        while self._running and time.monotonic() < self._leased.lease.cleanup_until:  # noqa: ASYNC110
+            await asyncio.sleep(CLEANUP_POLL_S)
+
+    def _leave_to_rollback(self) -> None:
+        self._has_left_calls, self._leased.lease.has_run_blocks = True, False
 
     async def require_own(self, call: Call, branch: Branch) -> None:
         """Raise ``LeaseLostInterrupt`` for a stopped handler's new call that belongs into the rollback."""
-        if branch.is_in_step or self._leased.lease.stop_reason is Stop.ROLLBACK:
+        if branch.is_in_step:
             return
-        is_cleanup = is_unwinding(sys.exception() or branch.exception)
-        if (place := await self._place()) is Place.ELSEWHERE:
+        lease, is_cleanup = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
+        self._leave_to_rollback()
+        # A note matters only because its refusal skips the steps after it.
+        may_work = not call.is_optional or lease.is_in_cleanup_step is not None
+        if may_work and branch.framework is None and not _has_lost(branch):
+            lease.has_seen_cleanup |= is_cleanup or is_in_block(own_frames(sys._getframe()))  # noqa: SLF001 - it is documented
+        if lease.stop_reason is Stop.ROLLBACK:
+            return
+        if (place := await self._place()) in (Place.BEFORE_ROLLBACK, Place.ELSEWHERE):
             raise LeaseLostInterrupt("the run was cancelled or has expired before this call was made")
         if place is Place.HERE and is_cleanup and not call.is_optional and branch.framework is None:
             warn_of_cleanup(MAY_BE_SKIPPED, self._handler, call.name)
@@ -124,11 +155,15 @@ class StoppedCleanup:
         return await asyncio.shield(self._asking)
 
 
+def _has_lost(branch: Branch) -> bool:
+    return any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
+
+
 async def _ask(leased: LeasedEngine) -> Place:
-    lease = leased.lease
+    lease, asked_at = leased.lease, time.monotonic()
     try:
         # The worker's timer may be ahead of the store's, which can then still be told to wait.
-        await leased.report(replace(lease.renewal(), expects_cleanup=True))
+        await leased.report(replace(lease.renewal(), expects_cleanup=True, is_cleaning_up=True))
     except LEASE_LOST as refusal:
         details = refusal.details
         has_ended = details.get("terminal_outcome") in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
@@ -147,4 +182,7 @@ async def _ask(leased: LeasedEngine) -> Place:
         return Place.ELSEWHERE if lease.has_compensations else Place.HERE
     else:
         lease.has_compensations = True
+        lease.keep(asked_at)
+        lease.keep_for_cleanup()
+        return Place.BEFORE_ROLLBACK
     return Place.ELSEWHERE

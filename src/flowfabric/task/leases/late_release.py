@@ -49,7 +49,7 @@ class LateRelease:
     async def _send(self, *, expects_cleanup: bool) -> None:
         if self._lease.stop_reason is Stop.CRASH:
             return
-        is_seen = self._lease.seen_cleanup is not None
+        is_seen = self._lease.has_seen_cleanup
         command = replace(self._command, expects_cleanup=expects_cleanup, has_seen_cleanup=is_seen)
         outcome: Any = await self._leased.report(command)
         if isinstance(outcome, BranchesAnswered):

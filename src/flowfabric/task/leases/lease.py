@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.contracts.rollback import SeenCleanup
     from flowfabric.reruns.branches import Try
     from flowfabric.task.leases.logs import LogBuffer
     from flowfabric.task.leases.pool_wait import PoolWait
@@ -67,8 +66,8 @@ LEASE_HOLDER: Final = "lease_holder"
 
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
-CLEANUP_SHARE: Final = 0.9
-"""The share of a lease's time until which a rollback's stop waits for a running clean-up step."""
+CLEANUP_S: Final = 300.0
+"""How long a rollback waits for the steps of a stopped handler that has clean-up blocks."""
 CLEANUP_POLL_S: Final = 0.01
 SWALLOWED_MAX: Final = 100
 """How many calls of a stopped handler are cancelled. Later ones get an interrupt, which ends a loop."""
@@ -101,7 +100,7 @@ class Stop(StrEnum):
     """The reason why a handler is stopped early. A reason replaces those that are listed before it.
 
     After a time limit or a cancellation the attempt really ends, so the lease admits the step of a
-    ``finally`` block. ``journal.stopped_cleanup`` refuses it if a rollback will run it.
+    ``finally`` block, as far as ``journal.stopped_cleanup`` allows.
     """
 
     HAND_OVER = "hand_over"
@@ -205,8 +204,9 @@ class Lease:
         stay: the short sleeps, or None if every sleep releases the lease.
         release: the release for a wait that is put off until the handler has unwound, if any.
         has_cleanup_calls: whether the handler has made a call while it unwound for a wait or a hand-over.
-        seen_cleanup: where it was interrupted, if it has then made a call that a rollback has to repeat.
-        was_in_step: whether a step was running when a stop cancelled the handler.
+        has_seen_cleanup: whether it has made a call in a clean-up block that a rollback has to repeat.
+        has_run_blocks: whether it has run a clean-up step after its stop, and no call was refused.
+        cleanup_until: the monotonic time until which its steps keep the lease after that stop.
         is_in_cleanup_step: a function that tells whether a step of a clean-up block is running, if the
             handler is known to have such steps.
     """
@@ -226,9 +226,9 @@ class Lease:
     logs: LogBuffer | None = None
     shields: Shields | None = None
     left_steps: LeftSteps | None = None
-    has_registered = has_cleanup_calls = was_in_step = False
+    has_registered = has_cleanup_calls = has_seen_cleanup = has_run_blocks = False
+    cleanup_until = 0.0
     is_in_cleanup_step: Callable[[], bool] | None = None
-    seen_cleanup: SeenCleanup | None = None
     release: PendingRelease | None = None
     _cancelled_calls = 0
     observer: Observer | None = None
@@ -366,7 +366,7 @@ class Lease:
         if self.task is not None and not self.cancellations:
             if self.phase is not Phase.SUSPENDED:
                 log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
-            self.cancellations, self.was_in_step = 1, bool(self.steps)
+            self.cancellations = 1
             self.task.cancel()
 
     def note_stop(self, reason: Stop) -> None:
@@ -410,15 +410,20 @@ class Lease:
             self.task.get_loop().call_later(UNWIND_S, self._stop_unwinding, reason, context=Context())
         elif "awaits_rollback" in refusal.details and self.is_in_cleanup_step is not None:
             self.note_stop(reason)
+            self.keep_for_cleanup()
             self._stop_after_cleanup_step(reason)
         else:
             self.stop(reason)
 
+    def keep_for_cleanup(self) -> None:
+        """Let the renewals go on while steps are running, although a rollback waits."""
+        self.cleanup_until = self.cleanup_until or time.monotonic() + CLEANUP_S
+
     def _stop_after_cleanup_step(self, reason: Stop) -> None:
-        """Let a running clean-up step finish while the lease lasts, or the rollback would repeat it."""
+        """Let a running clean-up step finish, or the rollback would repeat it."""
         if self.task is None:
             return
-        has_time = time.monotonic() - self.asked_at < CLEANUP_SHARE * self.claim.lease_ttl_ms / 1_000
+        has_time = time.monotonic() < self.cleanup_until and self.phase in _OPEN
         if has_time and self.is_in_cleanup_step is not None and self.is_in_cleanup_step():
             loop = self.task.get_loop()
             loop.call_later(CLEANUP_POLL_S, self._stop_after_cleanup_step, reason, context=Context())
@@ -478,6 +483,7 @@ class Lease:
             fence=self.claim.fence,
             lease_ttl_ms=self.claim.lease_ttl_ms,
             alone=self.alone,
+            is_cleaning_up=bool(steps) and now < self.cleanup_until,
             shielded_steps=shielded and tuple(name for name, _ in shielded),
             shielded_ordinals=shielded and tuple(ordinal for _, ordinal in shielded),
             waited_ms=0 if self.pool_wait is None else self.pool_wait.sent_ms,

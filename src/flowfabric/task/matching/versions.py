@@ -567,7 +567,13 @@ class JournalGuard:
             role, path = role_of(entry), _path_of(entry)
             if role is Role.COMPENSATION:
                 yield path or "", entry
-            elif is_detour or entry.input_revision != revision or path is None or roles.is_in_step(path):
+            elif (
+                is_detour
+                or entry.is_optional
+                or entry.input_revision != revision
+                or path is None
+                or roles.is_in_step(path)
+            ):
                 continue
             elif role is Role.FAILURE and (owner := roles.owner_of(entry.name)):
                 yield path, replace(entry, name=owner[0], ordinal=owner[1])

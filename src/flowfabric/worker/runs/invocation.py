@@ -40,7 +40,7 @@ from flowfabric.task.calls.withheld_steps import undo_withheld_steps
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
 from flowfabric.task.journal.deployment import Deployment
-from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
+from flowfabric.task.leases.lease import CLEANUP_S, LEASE_HOLDER, Phase
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -392,11 +392,16 @@ class Invocation:
         is_stopped = lease.stop_reason is not None
         if isinstance(error, Interrupt) and not (lease.has_compensations and is_stopped):
             return
-        # A rollback must not start before the steps have ended. A stopped handler's lease is no longer
-        # renewed, so there is no point in waiting for longer than its TTL.
+        # A rollback must not start before the steps have ended. There is no point in waiting for longer
+        # than a stopped handler's lease lasts.
         threads_s = lease.claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
+        if is_stopped and lease.has_run_ended and lease.is_in_cleanup_step is not None:
+            lease.keep_for_cleanup()
+            threads_s = CLEANUP_S
         if not lease.has_compensations:
             threads_s = AWAITED_S if lease.phase is Phase.HANDING_OVER else 0.0
+        if lease.cleanup_until:
+            await runtime.journal.stopped_cleanup.until_steps_end()
         lease.finish()
         if lease.is_continued_later:
             unwinding_of(runtime.run).is_handler_over = True

@@ -26,7 +26,7 @@ from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
-from flowfabric.task.leases.lease import Lease
+from flowfabric.task.leases.lease import Lease, Phase
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.util.user_warnings import current_log, origin, warn
 from flowfabric.util.warning_codes import Code
@@ -268,7 +268,10 @@ class Runner:
             current_guard.set(None)
             warn_of_late_stop(lease)
             stopped = BeginRollbackArgs(
-                execution_id=claim.execution_id, fence=claim.fence, seen_cleanup=lease.seen_cleanup
+                execution_id=claim.execution_id,
+                fence=claim.fence,
+                has_seen_cleanup=lease.has_seen_cleanup,
+                has_run_blocks=lease.has_run_blocks and not lease.steps and lease.phase is not Phase.LOST,
             )
             # An error from this command can be ignored: either no rollback is pending, or the rollback starts
             # when the lease expires.

@@ -518,7 +518,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         generation=execution.journal_generation,
         has_compensations=execution.compensations > 0 or execution.expects_cleanup,
         runs_cleanup=execution.rollback is not None and runs_cleanup(execution),
-        seen_cleanup=execution.rollback and execution.seen_cleanup,
+        has_seen_cleanup=execution.has_seen_cleanup,
         rollback=None if is_stopping(execution) else rollback_info(execution),
         rollback_cause=execution.rollback and rollback_cause(execution, execution.rollback),
         replay_count=execution.replay_count,

@@ -32,7 +32,7 @@ from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.rollback.children import report_compensations
-from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.lost_steps import forget_lost_steps, unrecorded_steps
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
@@ -55,7 +55,10 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
     """
     execution = work.execution(args.execution_id)
     is_shielding = bool(args.shielded_steps) and args.starts_shielded_step is None
-    fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=is_shielding)
+    if args.is_cleaning_up and args.fence is not None and is_stopping(execution):
+        check_lease(work, execution, args.fence)
+    else:
+        fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=is_shielding)
     execution = work.edit(execution)
     lease = extend_lease(work, execution, args.lease_ttl_ms, alone=args.alone)
     if (starting := args.starts_shielded_step) is not None:
@@ -71,7 +74,7 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
         execution.lease = lease = replace(lease, shielded_steps=unrecorded_steps(work, execution, args))
     if execution.lost_steps:
         forget_lost_steps(execution, lease.shielded_steps)
-    if args.expects_cleanup:
+    if args.expects_cleanup and not is_stopping(execution):
         execution.expect_cleanup(is_expected=True)
     attempt = execution.attempt
     if args.waited_ms > lease.waited_ms and attempt is not None and attempt.timeout_at is not None:

@@ -154,8 +154,8 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
     execution = work.edit(execution)
     assert execution.rollback is not None
     # A worker that reports its stop has itself listed the steps that it has left.
-    execution.rollback = replace(execution.rollback, shielded_steps=())
-    execution.seen_cleanup = args.seen_cleanup or execution.seen_cleanup
+    execution.rollback = replace(execution.rollback, shielded_steps=(), has_run_blocks=args.has_run_blocks)
+    execution.has_seen_cleanup |= args.has_seen_cleanup
     make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 
@@ -226,7 +226,7 @@ def finish_rollback(work: Work, execution: Execution) -> None:
         failure_reason=rollback.failure_reason,
         failure_category=rollback.failure_category,
     )
-    if execution.has_full_rollback and not (execution.compensations or rollback.has_cleaned_up):
+    if execution.has_full_rollback and not (execution.compensations or execution.has_cleaned_up):
         execution.rollback = None  # None of its own steps were undone, so a replay may keep the journal.
 
 
@@ -264,7 +264,12 @@ def runs_cleanup(execution: Execution) -> bool:
     re-run of a first round without shielded steps.
     """
     rollback = execution.rollback
-    if rollback is None or rollback.outcome not in STOPPED or is_stopping(execution):
+    if (
+        rollback is None
+        or rollback.outcome not in STOPPED
+        or rollback.has_run_blocks
+        or is_stopping(execution)
+    ):
         return False
     was_announced = rollback.needs_rerun and not (execution.has_shielded or execution.restart_count)
     return execution.edition >= EDITION or was_announced

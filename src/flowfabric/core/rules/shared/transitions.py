@@ -710,7 +710,7 @@ def forget_journal(execution: Execution) -> None:
     execution.compensations = execution.on_end_count = execution.child_count = execution.drift_count = 0
     execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
     execution.earlier_ends = execution.undone_count = 0
-    execution.has_shielded = False
+    execution.has_shielded = execution.has_cleaned_up = False
     execution.expect_cleanup(is_expected=False)
     execution.lost_steps = execution.left_step_names = ()
     execution.rollback = execution.first_drift = None
