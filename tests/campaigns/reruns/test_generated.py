@@ -51,9 +51,9 @@ async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cance
     assert await SagaTrial(program).play() == [], str(program)
 
 
-@pytest.mark.parametrize("number", range(24))
-async def test_a_cancellation_runs_the_finally_block_once(number):
-    trial = CleanupTrial(generate(5, number))
+@pytest.mark.parametrize(("seed", "number"), [*((5, n) for n in range(24)), (210831, 581), (210831, 613)])
+async def test_a_cancellation_runs_the_finally_block_once(seed, number):
+    trial = CleanupTrial(generate(seed, number))
     assert await trial.play() == [], str(trial)
 
 

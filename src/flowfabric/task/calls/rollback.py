@@ -42,7 +42,7 @@ from flowfabric.contracts.rollback import (
     RollbackCause,
 )
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role, role_of
 from flowfabric.core.projection import project
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.handlers.failures import Ending
@@ -336,7 +336,9 @@ async def _until_journal_ends(
         # A function may use variables that the handler has set just before it returned.
         is_opening = not (compensations.registered or compensations.is_past_opening)
         has_all = running.done() if has_returned or is_opening else not compensations.has_unreached
-        if journal.cleanup is not None and runtime.matcher.last_unreached(None):
+        # The failure of a call that the stop has cancelled may be stored without its place in the order.
+        last = None if journal.cleanup is None else runtime.matcher.last_unreached(None)
+        if last is not None and role_of(last) is not Role.FAILURE:
             has_all = False  # The blocks around the last recorded call are yet to be entered.
             patient_until = time.monotonic() + PATIENCE_S
         elif time.monotonic() < patient_until and is_on_its_way(runtime, running):

@@ -129,9 +129,10 @@ class StoppedCleanup:
         self._leave_to_rollback()
         # A note matters only because its refusal skips the steps after it.
         may_work = not call.is_optional or lease.is_in_cleanup_step is not None
-        if may_work and branch.framework is None and not _has_lost(branch):
-            lease.has_seen_cleanup |= is_cleanup or is_in_block(own_frames(sys._getframe()))  # noqa: SLF001 - it is documented
-        if lease.stop_reason is Stop.ROLLBACK:
+        is_in_any = is_cleanup or is_in_block(own_frames(sys._getframe()))  # noqa: SLF001 - it is documented
+        lease.has_seen_cleanup |= is_in_any and may_work and not (branch.framework or _has_lost(branch))
+        # The lease cancels such a call. That may be stored as its failure, which the rollback would repeat.
+        if lease.stop_reason is Stop.ROLLBACK and not is_in_any:
             return
         if (place := await self._place()) in (Place.BEFORE_ROLLBACK, Place.ELSEWHERE):
             raise LeaseLostInterrupt("the run was cancelled or has expired before this call was made")
