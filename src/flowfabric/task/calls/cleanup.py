@@ -19,6 +19,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.reruns.awaits import Join, State
 from flowfabric.reruns.lifetimes.cleanups import may_clean_up
 
@@ -38,11 +39,16 @@ POLL_S_MAX: Final = 0.05
 
 
 def is_on_its_way(runtime: Runtime, handler: asyncio.Task[None]) -> bool:
-    """Return whether the re-run of a handler has yet to enter a block in which a call was seen."""
-    cleanup = runtime.journal.cleanup
-    if cleanup is None or not runtime.claim.has_seen_cleanup or handler.done():
+    """Return whether the re-run of a handler has yet to reach a recorded call, or a block that was seen."""
+    cleanup, last = runtime.journal.cleanup, runtime.matcher.last_unreached(None)
+    if cleanup is None:
         return False
-    return not (cleanup.has_arrived and may_clean_up(runtime.run))
+    # The failure of a call that the stop has cancelled may be stored without its place in the order.
+    if last is not None and role_of(last) is not Role.FAILURE:
+        return True
+    return runtime.claim.has_seen_cleanup and not (
+        handler.done() or (cleanup.has_arrived and may_clean_up(runtime.run))
+    )
 
 
 def _falls_short(runtime: Runtime, handler: asyncio.Task[None], raised: BaseException | None) -> bool:

@@ -42,7 +42,7 @@ from flowfabric.contracts.rollback import (
     RollbackCause,
 )
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import JournalKey, Role, role_of
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.projection import project
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.handlers.failures import Ending
@@ -331,18 +331,16 @@ async def _until_journal_ends(
     """Wait until the re-run in a task has reached all that the rollback needs, or gets no further."""
     journal, gate = runtime.journal, runtime.journal.root_log.gate
     compensations = journal.compensations
-    until, patient_until = time.monotonic() + REPLAY_S, time.monotonic() + PATIENCE_S
+    until, patient_until, returned = time.monotonic() + REPLAY_S, 0.0, -1
     while time.monotonic() < until:
         # A function may use variables that the handler has set just before it returned.
         is_opening = not (compensations.registered or compensations.is_past_opening)
         has_all = running.done() if has_returned or is_opening else not compensations.has_unreached
-        # The failure of a call that the stop has cancelled may be stored without its place in the order.
-        last = None if journal.cleanup is None else runtime.matcher.last_unreached(None)
-        if last is not None and role_of(last) is not Role.FAILURE:
-            has_all = False  # The blocks around the last recorded call are yet to be entered.
-            patient_until = time.monotonic() + PATIENCE_S
-        elif time.monotonic() < patient_until and is_on_its_way(runtime, running):
-            has_all, until = False, max(until, patient_until)
+        if journal.cleanup is not None:
+            if returned != journal.root_log.returned:
+                returned, patient_until = journal.root_log.returned, time.monotonic() + PATIENCE_S
+            if time.monotonic() < patient_until and is_on_its_way(runtime, running):
+                has_all, until = False, max(until, patient_until)
         goes_on = await _is_at_work(runtime, at_locks=not has_all)
         if compensations.passable and not is_same_code():
             goes_on |= await _is_at_work(runtime, at_locks=False) or _pass_added_calls(
