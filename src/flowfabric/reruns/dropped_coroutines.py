@@ -72,8 +72,14 @@ def name_of(coroutine: CoroutineType[Any, Any, Any]) -> str:
 
 def _is_unwinding(frame: FrameType) -> bool:
     """Return whether an exception interrupts a frame's instruction, which drops the operands built so far."""
-    if dis.opname[frame.f_code.co_code[frame.f_lasti]] in _UNPACKING:
+    code, before = frame.f_code.co_code, frame.f_lasti - 2
+    if dis.opname[code[frame.f_lasti]] in _UNPACKING:
         return True  # The frame gets its traceback only afterwards.
+    # Since Python 3.12, a comprehension has an exception handler that drops its list.
+    if dis.opname[code[before]] == "SWAP" and any(
+        entry.target == before for entry in getattr(dis.Bytecode(frame.f_code), "exception_entries", ())
+    ):
+        return True
     return any(
         type(one) is TracebackType and one.tb_lasti == frame.f_lasti for one in gc.get_referrers(frame)
     )
