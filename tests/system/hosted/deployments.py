@@ -144,7 +144,7 @@ class Valkey:
             "cluster": ("+cluster", ""),
             "sentinel": ("+sentinel", "&primary=main"),
         }[self._kind]
-        return f"valkey{scheme}://shop:old@{HOST}:{self._port}?prefix={valkey.prefix_of(place)}{query}"
+        return f"valkey{scheme}://shop:old@{HOST}:{self._port}?durability=D1&prefix={valkey.prefix_of(place)}{query}"
 
     def set_password(self, password):
         for server in self.servers:
