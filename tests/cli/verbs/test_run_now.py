@@ -1,11 +1,11 @@
 """Listing failing runs, and ending their delays, on the command line."""
 
 import asyncio
-import io
 
 import pytest
 
 from flowfabric import FlowFabric
+from tests.cli.terminals import Terminal
 from tests.support.outage import failing_runs
 
 pytestmark = pytest.mark.slow
@@ -47,8 +47,7 @@ def test_one_run_says_whether_it_had_a_delay_and_is_logged_once(shell, ids):
 
 @pytest.mark.parametrize(("answer", "code"), [("y", 0), ("n", 1)])
 def test_a_filter_asks_first(shell, ids, monkeypatch, answer, code):
-    monkeypatch.setattr("flowfabric.cli.confirmation.is_interactive", lambda: True)
-    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    monkeypatch.setattr("sys.stdin", Terminal(answer))
     assert shell.run("run-now", "--failing", "--failure", "pay.example")[0] == code
     assert "2 runs waiting. Filter: --failure pay.example --failing" in shell.err
     assert len(delayed(shell)) == (3 if code else 1)

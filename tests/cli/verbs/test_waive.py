@@ -1,11 +1,11 @@
 """Listing, explaining and waiving held-back runs on the command line."""
 
 import asyncio
-import io
 
 import pytest
 
 from flowfabric import FlowFabric, sync
+from tests.cli.terminals import Terminal
 from tests.support.held_back import held_runs
 
 pytestmark = pytest.mark.slow
@@ -40,8 +40,7 @@ def test_explain_names_the_command_only_if_it_helps(shell, ids):
 
 @pytest.mark.parametrize(("answer", "code"), [("y", 0), ("n", 1)])
 def test_the_effect_is_shown_before_the_question(shell, ids, monkeypatch, answer, code):
-    monkeypatch.setattr("flowfabric.cli.confirmation.is_interactive", lambda: True)
-    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    monkeypatch.setattr("sys.stdin", Terminal(answer))
     assert shell.run("waive", ids[0])[0] == code
     assert shell.err.index("if waived: 'pay' runs.") < shell.err.index("[y/N]")
     assert (ids[0] in listed(shell)) == bool(code)
