@@ -245,6 +245,11 @@ class Branch:
         """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
         return any(scope.is_stopped for scope in self.cancel_scopes[self.outlasted :])
 
+    @property
+    def has_lost(self) -> bool:
+        """Whether the journal shows that a group around the branch has ended without it."""
+        return any(isinstance(scope, Member) and scope.has_lost for scope in self.cancel_scopes)
+
     def note_cancelled_call(self) -> None:
         """Mark the tries that lose one of their calls, because a scope around them is stopped."""
         is_stopped = False

@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 
 from flowfabric.reruns.lifetimes.blocks import EXIT_METHODS, finally_lines
 from flowfabric.task.step_definitions import definition_of
+from flowfabric.task.stored_errors.imports import code_within
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
@@ -45,7 +46,7 @@ def has_cleanup_steps(handler: Any) -> bool:
 def _search(handler: FunctionType) -> bool:
     package = str(handler.__module__).partition(".")[0]
     for function in _reachable([handler], package):
-        for code in _codes_in(function.__code__):
+        for code in code_within(function.__code__):
             is_whole = code.co_name in EXIT_METHODS or (
                 not _STACKS.isdisjoint(code.co_names) and not _CALLBACKS.isdisjoint(code.co_names)
             )
@@ -106,15 +107,8 @@ def _is_of_app(module: dict[str, Any], package: str) -> bool:
     return own != "flowfabric" and (own == package or not is_library)
 
 
-def _codes_in(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes_in(constant)
-
-
 def _all_names_in(function: FunctionType) -> set[str]:
-    return {name for code in _codes_in(function.__code__) for name in (*code.co_names, *code.co_freevars)}
+    return {name for code in code_within(function.__code__) for name in (*code.co_names, *code.co_freevars)}
 
 
 def _names_in(code: CodeType, lines: Collection[int] | None) -> set[str]:

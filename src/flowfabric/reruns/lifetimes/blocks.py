@@ -10,8 +10,9 @@ import dis
 import sys
 from functools import lru_cache
 from itertools import pairwise
-from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.reruns.awaits import frames_of
 
 if TYPE_CHECKING:
     import asyncio
@@ -44,12 +45,12 @@ def frames_of_thread(ident: int) -> Iterator[FrameType]:
 
 def frames_of_task(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     """Yield the frames of the coroutines that a blocked asyncio task awaits, except FlowFabric's own."""
-    return (frame for frame in _awaited_frames(task) if not _is_own(frame))
+    return (frame for frame in frames_of(task) if not _is_own(frame))
 
 
 def frames_outside_steps(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     """Yield the ``frames_of_task`` up to the first step."""
-    for frame in _awaited_frames(task):
+    for frame in frames_of(task):
         if not _is_own(frame):
             yield frame
         elif frame.f_code.co_name == "run_step":
@@ -58,15 +59,6 @@ def frames_outside_steps(task: asyncio.Task[Any]) -> Iterator[FrameType]:
 
 def _is_own(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(_OWN)
-
-
-def _awaited_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    coroutine: Any = task.get_coro()
-    while hasattr(coroutine, "wrapped"):
-        coroutine = coroutine.wrapped
-    while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame) is not None:
-        yield frame
-        coroutine = coroutine.cr_await
 
 
 def is_in_block(frames: Iterable[FrameType]) -> bool:

@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from flowfabric.core.journal.roles import unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import Branch, CancelScope, CoroutineWrapper, Member
+from flowfabric.reruns.branches import Branch, CancelScope, CoroutineWrapper
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
 from flowfabric.task.leases.lease import SWALLOWED_MAX
@@ -141,8 +141,7 @@ class RollbackCleanup:
     def _admit(self, call: Call) -> bool:
         branch = call.branch
         scopes, site = branch.cancel_scopes, self._site_of(branch)
-        has_lost = any(isinstance(scope, Member) and scope.has_lost for scope in scopes)
-        if site is None or has_lost or (branch.is_stopped and not self._replay.is_stopped):
+        if site is None or branch.has_lost or (branch.is_stopped and not self._replay.is_stopped):
             return False
         # A loop that swallows the cancellation enters its block again, although nothing new has happened.
         refused = self._refused[branch.path]

@@ -402,10 +402,7 @@ class Journal(Entries):
         if self.cleanup is not None:
             await self.cleanup.until_admitted(call)
         replay = self.compensations.replaying()
-        if replay or (
-            branch.cancel_scopes
-            and any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
-        ):
+        if replay or branch.has_lost:
             call.stop_looking()
             # Block until this branch is cancelled by the rollback, or by the race or other group that it
             # belongs to.

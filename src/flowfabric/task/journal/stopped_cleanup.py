@@ -92,7 +92,7 @@ class StoppedCleanup:
             return Place.HERE if is_here else Place.UNDER_LEASE
         place = await self._place() if is_stopped else Place.UNDER_LEASE
         is_live = lease.cancellations and lease.phase is Phase.HELD and not self._has_left_calls
-        if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not _has_lost(branch):
+        if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not branch.has_lost:
             return place
         return place if place is Place.HERE else Place.UNDER_LEASE
 
@@ -130,7 +130,7 @@ class StoppedCleanup:
         # A note matters only because its refusal skips the steps after it.
         may_work = not call.is_optional or lease.is_in_cleanup_step is not None
         is_in_any = is_cleanup or is_in_block(own_frames(sys._getframe()))  # noqa: SLF001 - it is documented
-        lease.has_seen_cleanup |= is_in_any and may_work and not (branch.framework or _has_lost(branch))
+        lease.has_seen_cleanup |= is_in_any and may_work and not (branch.framework or branch.has_lost)
         # The lease cancels such a call. That may be stored as its failure, which the rollback would repeat.
         if lease.stop_reason is Stop.ROLLBACK and not is_in_any:
             return
@@ -154,10 +154,6 @@ class StoppedCleanup:
             with engine_code():
                 self._asking = asyncio.create_task(_ask(self._leased), name="flowfabric clean-up")
         return await asyncio.shield(self._asking)
-
-
-def _has_lost(branch: Branch) -> bool:
-    return any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
 
 
 async def _ask(leased: LeasedEngine) -> Place:
