@@ -328,7 +328,7 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     retried_tries: RetriedTries | None = None
     """The failing calls, which replace those that the run lists. None leaves that list as it is."""
     expects_cleanup: bool | None = None
-    """See ``SuspendBranchesArgs``. None keeps what the run's earlier commands have said."""
+    """See ``SuspendBranchesArgs``. None leaves the stored flag unchanged."""
     has_seen_cleanup: bool = False
     """See ``SuspendBranchesArgs``."""
 
@@ -368,7 +368,7 @@ JOURNAL_CHOICE: Final = (
     "The run has started with its old input. Pass keep_journal=True (--keep-journal) to keep the results "
     "that it has recorded, or keep_journal=False (--from-start) to run every step again."
 )
-"""The refusal of a replay that has a new input, and does not say what to do with the journal."""
+"""The error message for a replay with a new input but without ``keep_journal``."""
 
 
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):

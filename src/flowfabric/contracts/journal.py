@@ -183,7 +183,7 @@ class JournalEntry(Value):
     changed_arguments: tuple[Amount, ...] = ()
     """If a step has changed its plain arguments, the digest of each as the step has left it."""
     is_optional: bool = False
-    """Whether the step was called from a thread pool or a callback, so that a re-run may omit it."""
+    """Whether a re-run may omit the step: it ran in a thread pool, a callback or a stopped handler."""
 
 
 class CachedEntry(Value):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 Write: TypeAlias = tuple[Any, ...]
-"""An unsaved write: the state of its row, or None for a statement, and then what has changed."""
+"""An unsaved write: its row's ``InstanceState``, or None for a statement, and the change's identity."""
 
 _own_contexts: Final[ContextVar[tuple[tuple[Context, Flask], ...]]] = ContextVar(
     "flowfabric_flask_contexts", default=()

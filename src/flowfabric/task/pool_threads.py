@@ -56,7 +56,7 @@ def install_pool_hook(
 
 
 class _HandlersFuture(Future[Any]):
-    """A future that notes when its error is read. A refusal that nobody reads must not pass in silence."""
+    """A future that clears the run's ``unread_refusals`` when the handler reads such a refusal from it."""
 
     unread_refusals: list[InvalidInput]
 

@@ -652,7 +652,7 @@ class Execution(Record, rename=SHORT_NAMES):
     It has no meaning while ``version`` is 0.
     """
     background_failures: tuple[tuple[str, str], ...] = ()
-    """The first calls whose errors have ended tasks that nobody awaited, each with its error's class."""
+    """The call name and the error class of the first failures in asyncio tasks that nobody awaited."""
     undone_count: int = 0
     """The number of ``compensations`` that have run outside a rollback, for steps that were given up."""
     lost_steps: tuple[str, ...] = ()
@@ -664,7 +664,7 @@ class Execution(Record, rename=SHORT_NAMES):
     has_seen_cleanup: bool = False
     """Whether a worker has seen a clean-up call, and no step has ended since."""
     has_cleaned_up: bool = False
-    """Whether a clean-up block has released something after a cancellation or an expiry."""
+    """Whether a clean-up block has recorded work after a stop, so that no replay may keep the journal."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 TIMED_OUT: Final = "timed_out"
 """The prefix of the close reason of a suspension that timed out."""
 CLEANUP_ROLES: Final = (Role.STEP, Role.CHILDREN, Role.SUBMISSION, Role.RUN_CALL)
-"""The roles of the calls with which a clean-up block can release something."""
+"""The roles of the entries that count as clean-up work: steps, children, submissions and calls to runs."""
 GIVEN_UP: Final = "given_up"
 """The close reason of a waitpoint that the handler has stopped waiting on."""
 NAMED_BYTES_MAX: Final = 65_536
@@ -182,7 +182,7 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
 
 
 def _update_cleanup(work: Work, execution: Execution, role: str, step: RecordStepArgs | None) -> None:
-    """Note what a new entry shows: that a cancellation needs a re-run, or that a block has cleaned up."""
+    """Update ``expects_cleanup``, ``has_seen_cleanup`` and ``has_cleaned_up`` for a new entry."""
     is_expected = step is not None and step.expects_cleanup
     has_opened = execution.is_opening and role in (Role.STEP, Role.SLEEP, Role.TRY)
     if has_opened or (is_expected and not execution.expects_cleanup):

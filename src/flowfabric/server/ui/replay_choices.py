@@ -44,7 +44,7 @@ class ReplayChoices(NamedTuple):
     needs_other_lock: bool
     """Whether ``keep`` is refused unless the lock is changed."""
     by_rule: str | None
-    """The choice that does what a replay does by default, or None if that is refused for all checked runs."""
+    """The ``journal`` value that equals ``keep_journal=None``, or None if all checked runs refuse that."""
 
     @property
     def default(self) -> str | None:

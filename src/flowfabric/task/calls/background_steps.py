@@ -166,7 +166,7 @@ async def _report_failures(journal: Journal, returned_at: int) -> None:
 
 
 def _task_ended_by(journal: Journal, failure: Failure, returned_at: int) -> asyncio.Task[object] | None:
-    """Return the task that a failure has ended, if nobody has read its error or the handler was gone."""
+    """Return the task that this failure ended, if its error is unread or came after the handler's return."""
     for branch in failure.branch.lineage():
         task = branch.caller
         if not (isinstance(task, asyncio.Task) and task.done()) or task.cancelled():

@@ -254,9 +254,9 @@ def _apply(
 
 
 def _rebind(work: Work, schedule: Schedule, args: CreateScheduleArgs | DeclareScheduleArgs) -> None:
-    """Take from a repeated definition what no comparison includes.
+    """Store the value labels and the input binding of an otherwise unchanged definition.
 
-    That is its input's value labels, and its binding if its handler has none of the stored one's parameters.
+    The binding is replaced only if it shares no parameter with the stored one.
     """
     if args.submission is None or args.existing_only:
         return
@@ -391,7 +391,7 @@ def _is_same(stored: ScheduleTemplate, template: ScheduleTemplate) -> bool:
 
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
-    """Return a template without what may differ each time: uncompared tags, and how an input is coded."""
+    """Return a template without uncompared tags and value labels, and with a coded input's digest."""
     if uncompared := template.submission.uncompared_tags:
         tags = {tag: value for tag, value in template.submission.tags.items() if tag not in uncompared}
         template = replace(template, submission=replace(template.submission, tags=tags, uncompared_tags=()))
