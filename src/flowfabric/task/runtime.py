@@ -24,7 +24,6 @@ from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.reruns.sync.threads import CallingThread
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
-from flowfabric.task.cleanup_steps import has_cleanup_steps
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
@@ -175,8 +174,7 @@ class Runtime:
 
         If so, the lease learns how to tell that a step of such a block is running.
         """
-        handler = self._deployment.handler
-        if self.claim.has_earlier_rules or handler is None or not has_cleanup_steps(handler.function):
+        if self.claim.has_earlier_rules or not self._deployment.has_cleanup_steps:
             return False
         self.leased.lease.is_in_cleanup_step = functools.partial(is_in_cleanup_step, self.run)
         return True

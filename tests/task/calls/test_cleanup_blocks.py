@@ -814,6 +814,7 @@ async def test_a_running_steps_own_block_runs_whole(ff, sim, do, did, *, call, h
     assert (await run.state(), did) == ("cancelled", ["rent", "stop", "free"])
 
 
+@everywhere
 @pytest.mark.parametrize("ending", ["cancelled", "expired"])
 async def test_the_block_of_a_running_handler_sees_its_variables(ff, sim, do, did, ending):
     @ff.handler
@@ -1009,6 +1010,30 @@ async def test_a_run_with_a_missed_block_can_be_ended(cancel_guarded, did, remed
     if remedy == "waive":
         await run.waive()
     assert ((await run.wait()).failure_category, did) == ("rollback_failed", ["hold", "refund"])
+
+
+@pytest.mark.parametrize("kind", ["note", "progress", "emit"])
+async def test_a_missed_block_that_only_reports_holds_nothing_back(ff, sim, do, did, kind):
+    reports = {
+        "note": lambda task: task.note(stage="over"),
+        "progress": lambda task: task.progress(100),
+        "emit": lambda task: task.emit("over"),
+    }
+
+    @ff.handler
+    async def job(task: Task):
+        if did:
+            raise Fatal("the order is closed")
+        await do("hold")
+        try:
+            await task.wait_for_signal("paid")
+        finally:
+            await reports[kind](task)
+
+    run = await started(ff, sim, job)
+    await run.cancel("unwanted")
+    await sim.settle()
+    assert await run.state() == "cancelled"
 
 
 async def test_a_block_that_a_signal_has_made_needless_is_not_missed(ff, sim, do, did):

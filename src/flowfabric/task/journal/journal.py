@@ -120,7 +120,7 @@ class Journal(Entries):
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
-        self.compensations = Compensations(entries, claim)
+        self.compensations, self._has_cleanup_steps = Compensations(entries, claim), code.has_cleanup_steps
         if claim.lost_steps or (LEFT_STEPS_NAME, 0) in self.recorded:
             self.shielded = ShieldedSteps(self)
         self.logs: dict[Gate, GateLog] = {}
@@ -155,7 +155,7 @@ class Journal(Entries):
     @cached_property
     def stopped_cleanup(self) -> StoppedCleanup:
         """The calls of the handler's clean-up blocks, once a wait or a stop unwinds it."""
-        return StoppedCleanup(self.leased, self.handler)
+        return StoppedCleanup(self.leased, self.handler, has_steps=self._has_cleanup_steps)
 
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
@@ -234,7 +234,9 @@ class Journal(Entries):
             )
         lease = self.leased.lease
         if self.returned_failures is not None or lease.phase is Phase.SUSPENDED or lease.stop_reason:
-            self._note_handled_error(name, sys.exception() or branch.exception, survives_stop=survives_stop)
+            self._note_handled_error(
+                name, sys.exception() or branch.exception, repetition, survives_stop=survives_stop
+            )
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"
@@ -263,12 +265,17 @@ class Journal(Entries):
                 scope.names |= {stored, journal_key[0]}
         return journal_key
 
-    def _note_handled_error(self, name: str, handled: BaseException | None, *, survives_stop: bool) -> None:
+    def _note_handled_error(
+        self, name: str, handled: BaseException | None, repetition: Repetition, *, survives_stop: bool
+    ) -> None:
         """Take note of the exception that the caller of a call is handling, such as a cancellation."""
         if self.returned_failures is not None:
             self.returned_failures.note_call(handled)
         if is_unwinding(handled):
-            self.stopped_cleanup.note_call(name, self.branch(), survives_stop=survives_stop)
+            is_minor = survives_stop or repetition is Repetition.HARMLESS
+            self.stopped_cleanup.note_call(
+                name, self.branch(), survives_stop=survives_stop, is_minor=is_minor
+            )
 
     def first_key(self, path: str, name: str) -> JournalKey:
         """Return the key for the first use of a name in the branch with this path, without allocating it."""

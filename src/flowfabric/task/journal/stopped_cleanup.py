@@ -61,10 +61,10 @@ class StoppedCleanup:
     _has_left_calls = False
     _running = 0
 
-    def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None) -> None:
-        self._leased, self._handler = leased, handler
+    def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None, *, has_steps: bool) -> None:
+        self._leased, self._handler, self._has_steps = leased, handler, has_steps
 
-    def note_call(self, name: str, branch: Branch, *, survives_stop: bool) -> None:
+    def note_call(self, name: str, branch: Branch, *, survives_stop: bool, is_minor: bool) -> None:
         """Take note of a call that is made while an interrupt or a cancellation is handled."""
         lease = self._leased.lease
         is_suspended, problem = lease.phase is Phase.SUSPENDED, None
@@ -75,12 +75,21 @@ class StoppedCleanup:
                 problem = MAY_BE_SKIPPED
         elif is_suspended or lease.phase is Phase.HANDING_OVER:
             lease.has_cleanup_calls |= not branch.is_in_step
-            lease.has_seen_cleanup |= is_suspended and not branch.is_in_step
+            lease.has_seen_cleanup |= is_suspended and self._must_be_reached(branch, is_minor=is_minor)
             is_in_race = any(isinstance(scope, Member) and scope.race_size for scope in branch.cancel_scopes)
             if is_suspended and (branch.is_in_step or is_in_race):
                 problem = IN_RACE_OR_STEP
         if problem is not None and branch.framework is None:  # Users cannot move a framework's call.
             warn_of_cleanup(problem, self._handler, name)
+
+    def _must_be_reached(self, branch: Branch, *, is_minor: bool) -> bool:
+        """Return whether a rollback is held back if it misses a clean-up call of this branch.
+
+        A minor call, such as a note, counts only if steps may follow it, which its refusal has skipped.
+        """
+        if branch.is_in_step or branch.framework is not None or branch.has_lost:
+            return False
+        return self._has_steps or not is_minor
 
     async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool) -> Place:
         """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``."""
@@ -127,10 +136,8 @@ class StoppedCleanup:
             return
         lease, is_cleanup = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
         self._leave_to_rollback()
-        # A note matters only because its refusal skips the steps after it.
-        may_work = not call.is_optional or lease.is_in_cleanup_step is not None
         is_in_any = is_cleanup or is_in_block(own_frames(sys._getframe()))  # noqa: SLF001 - it is documented
-        lease.has_seen_cleanup |= is_in_any and may_work and not (branch.framework or branch.has_lost)
+        lease.has_seen_cleanup |= is_in_any and self._must_be_reached(branch, is_minor=call.is_optional)
         # The lease cancels such a call. That may be stored as its failure, which the rollback would repeat.
         if lease.stop_reason is Stop.ROLLBACK and not is_in_any:
             return

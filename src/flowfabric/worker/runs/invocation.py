@@ -37,6 +37,7 @@ from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
 from flowfabric.task.calls.withheld_steps import undo_withheld_steps
+from flowfabric.task.cleanup_steps import has_cleanup_steps
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
 from flowfabric.task.journal.deployment import Deployment
@@ -283,6 +284,7 @@ class Invocation:
                 worker.holds_misfits,
                 worker.source_digest,
                 handler,
+                has_cleanup_steps(handler.function),
             ),
             submissions=worker.submissions,
             processes=worker.processes,
