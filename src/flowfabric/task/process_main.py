@@ -1,0 +1,122 @@
+"""The code that runs in a pool process, which serves its worker's calls one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import multiprocessing
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from multiprocessing.reduction import ForkingPickler
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.contracts.journal import ProcessUsage
+from flowfabric.frameworks import django
+from flowfabric.frameworks.sentry import fork_scopes
+from flowfabric.observability.process_logs import SentRecord
+from flowfabric.reruns.sync.contexts import isolated_context
+from flowfabric.task.process_pickling import SentError, dumps
+from flowfabric.task.process_setup import PoolCall
+from flowfabric.util import platform
+from flowfabric.util.forks import default_signals_in_children
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+
+POLL_S: Final = 0.2
+"""How often to check that a pool process is still alive while it sends no messages.
+
+Waiting for the pipe to close is not enough, because a forked subprocess may keep the pipe open.
+"""
+
+
+def serve(pipe: Connection, lifeline: Connection, preparations: list[Callable[[], None]]) -> None:
+    """Serve calls until the worker exits or sends an empty request."""
+    platform.enter_pool_process(lifeline)
+    # A daemon process may not have children, but the called function may need to start processes.
+    multiprocessing.current_process().daemon = False
+    threading.Thread(target=_end_with_worker, daemon=True).start()
+    with default_signals_in_children(), suppress(EOFError, OSError):
+        while request := pipe.recv_bytes():
+            call_context = pipe.recv_bytes()
+            platform.reset_peak_bytes()
+            began_s = platform.cpu_s()
+            # The context variables that imports set must outlast the call, unlike those that the call sets.
+            loaded = _load(request, preparations)
+            isolated_context().run(_answer, pipe, loaded, call_context, began_s)
+            PoolCall.is_running, PoolCall.step_key = False, None
+            del loaded  # Its arguments may be large.
+
+
+def _end_with_worker() -> None:
+    worker = multiprocessing.parent_process()
+    assert worker is not None
+    # Joining alone would also wait for the processes that the worker has forked, which share its pipe.
+    while worker.is_alive() and os.getppid() == worker.pid:
+        worker.join(POLL_S)
+    platform.kill_own_tree()
+    os._exit(1)
+
+
+def _load(request: bytes, preparations: list[Callable[[], None]]) -> partial[Any] | BaseException:
+    """Prepare the process, and import a call's function. Return the error if either fails."""
+    try:
+        for prepare in preparations:
+            prepare()
+        function: partial[Any] = ForkingPickler.loads(request)
+    except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
+        return error
+    return function
+
+
+def _answer(
+    pipe: Connection, function: partial[Any] | BaseException, call_context: bytes, began_s: float
+) -> None:
+    """Serve one call: report that it is starting, then send its log records and its outcome."""
+    sending, is_answered = threading.RLock(), False
+
+    def send_record(record: SentRecord) -> None:
+        # The lock is needed because any thread may log, even a thread that outlives the call.
+        with sending:
+            if not is_answered:
+                pipe.send(record)
+
+    with ExitStack() as stack:
+        try:
+            try:
+                if isinstance(function, BaseException):
+                    raise function
+                fork_scopes()
+                logs, in_trace, carried, locale, PoolCall.step_key = ForkingPickler.loads(call_context)
+                PoolCall.is_running = True
+                django.activate_locale(locale)
+                stack.enter_context(in_trace())
+                for sent in carried:
+                    sent.set()
+            finally:
+                pipe.send(None)
+            with logs.applied(send_record):
+                stack.callback(django.close_connections)
+                value = function()
+                if inspect.iscoroutine(value):
+                    stack.callback(django.close_async_connections)
+                    value = asyncio.run(value)
+            rule = "the result of a process must be picklable"
+            outcome = dumps((_usage(began_s), value, None), rule)
+        except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
+            outcome = bytes(ForkingPickler.dumps((_usage(began_s), None, SentError.of(error))))
+        with suppress(OSError, ValueError, AttributeError):  # stdout may be closed or missing
+            sys.stdout.flush()
+        with sending:
+            is_answered = True
+            pipe.send_bytes(outcome)
+
+
+def _usage(began_s: float) -> ProcessUsage:
+    cpu_ms = round((platform.cpu_s() - began_s) * 1_000)
+    return ProcessUsage(pid=os.getpid(), cpu_ms=cpu_ms, peak_bytes=platform.peak_bytes())
