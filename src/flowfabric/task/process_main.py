@@ -33,24 +33,36 @@ POLL_S: Final = 0.2
 
 Waiting for the pipe to close is not enough, because a forked subprocess may keep the pipe open.
 """
+NAME: Final = "flowfabric"
+UNGUARDED_EXIT: Final = 78
+"""The exit code of a process whose import of the main script has tried to start a pool process."""
 
 
-def serve(pipe: Connection, lifeline: Connection, preparations: list[Callable[[], None]]) -> None:
-    """Serve calls until the worker exits or sends an empty request."""
+def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list[Callable[[], None]]) -> None:
+    """Serve requests until the worker exits or sends an empty one. One without a context is a loader."""
     platform.enter_pool_process(lifeline)
+    process: Any = multiprocessing.current_process()
     # A daemon process may not have children, but the called function may need to start processes.
-    multiprocessing.current_process().daemon = False
+    process.daemon, process.index = False, index
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with default_signals_in_children(), suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
-            call_context = pipe.recv_bytes()
+            if not (call_context := pipe.recv_bytes()):
+                pipe.send(_load(request, preparations))
+                continue
             platform.reset_peak_bytes()
             began_s = platform.cpu_s()
             # The context variables that imports set must outlast the call, unlike those that the call sets.
-            loaded = _load(request, preparations)
-            isolated_context().run(_answer, pipe, loaded, call_context, began_s)
+            function = _unpickled(request)
+            isolated_context().run(_answer, pipe, function, call_context, began_s)
             PoolCall.is_running, PoolCall.step_key = False, None
-            del loaded  # Its arguments may be large.
+            del function  # Its arguments may be large.
+
+
+def exit_if_importing_main() -> None:
+    """End a pool process that is still importing the main script, because every further one would too."""
+    if multiprocessing.current_process().name == NAME and multiprocessing.parent_process() is None:
+        os._exit(UNGUARDED_EXIT)
 
 
 def _end_with_worker() -> None:
@@ -63,11 +75,19 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _load(request: bytes, preparations: list[Callable[[], None]]) -> partial[Any] | BaseException:
-    """Prepare the process, and import a call's function. Return the error if either fails."""
+def _load(loader: bytes, preparations: list[Callable[[], None]]) -> SentError | None:
+    """Prepare the process, and run a loader. Return the error if either fails."""
     try:
         for prepare in preparations:
             prepare()
+        ForkingPickler.loads(loader)()
+    except BaseException as error:  # noqa: BLE001 - the worker reports the error
+        return SentError.of(error)
+    return None
+
+
+def _unpickled(request: bytes) -> partial[Any] | BaseException:
+    try:
         function: partial[Any] = ForkingPickler.loads(request)
     except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
         return error

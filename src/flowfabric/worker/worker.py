@@ -39,6 +39,7 @@ from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.task.leases.stay import Stay, may_stay
+from flowfabric.task.process_failures import LoadFailures
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
@@ -46,6 +47,7 @@ from flowfabric.worker.claims import STUCK, ClaimState
 from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.earlier_workers import listed_in_session, warn_of_earlier_worker
 from flowfabric.worker.executor import install_executor
+from flowfabric.worker.extensions import WorkerParts
 from flowfabric.worker.handler_slots import HandlerSlots
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
@@ -204,9 +206,7 @@ class Worker:
         self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
-        self._engine = engine
-        self._namespace = namespace
-        self._observer = observer
+        self._engine, self._namespace, self._observer = engine, namespace, observer
         self._handlers = handlers
         self._served = dict(handlers)
         """The handlers that the claims and the registration describe."""
@@ -229,6 +229,7 @@ class Worker:
         self._processes = ProcessPlaces(self.options.processes, self._process_freed)
         self._processes_left = 0
         """The number of processes that the latest claim has offered and not filled."""
+        self._load_failures = LoadFailures(self._handler_slot_freed)
         self._runner = Runner(
             engine,
             handlers,
@@ -239,6 +240,7 @@ class Worker:
             tracing=tracing,
             processes=self._processes,
             max_process_runs=self.options.max_process_runs,
+            load_failures=self._load_failures,
             dependency_overrides=dependency_overrides,
             dependencies=dependencies,
             carried=carried,
@@ -395,10 +397,11 @@ class Worker:
     async def _start_services(self) -> AsyncExitStack:
         """Start the integrations' services, unless that has been done. Closing the result stops them."""
         if self._started_services is None:
+            parts = WorkerParts(self.deadline, self._load_failures)
             async with AsyncExitStack() as stack:
                 for service in self._services:
                     stack.push_async_callback(service.stop)
-                    await service.start(self.deadline)
+                    await service.start(parts)
                 self._started_services = stack.pop_all()
         return self._started_services
 
@@ -445,6 +448,7 @@ class Worker:
                         await self._registration.leave()
             finally:
                 self._watchdog.stop()
+                self._load_failures.close()
                 registration.cancel()
                 heartbeat.cancel()
                 for task in (*self._running, *self._reporting, *self._runner.cache.evicted, *chores):
@@ -535,7 +539,7 @@ class Worker:
             self._wake.set()
 
     def _handler_slot_freed(self) -> None:
-        """Wake the worker's main loop, whose last claim may have left out a handler with ``per_worker``."""
+        """Wake the worker's main loop, whose last claim may have left out a full or paused handler."""
         self._wake.set()
 
     async def _fill_slots(self) -> None:
@@ -610,14 +614,7 @@ class Worker:
                 asked_at = state.asked_at = time.monotonic()
                 if self._handlers and self._handlers != self._served:
                     self._refresh_handlers()
-                command = msgspec.structs.replace(
-                    self._claim_args, limit=limit, watches_timeouts=self._watches_timeouts
-                )
-                if command.process_kinds:
-                    self._processes_left = self._processes.offer()
-                    command = _within_processes(command, self._processes_left)
-                if self._handler_slots.pools:
-                    command = self._handler_slots.reserve(command)
+                command = self._next_claim(limit)
                 if not command.kinds:
                     return []
                 try:
@@ -640,6 +637,21 @@ class Worker:
         finally:
             state.asked_at = None
             self._outage.end(self)
+
+    def _next_claim(self, limit: int) -> ClaimBatchArgs:
+        """Return a claim for only those executions that this worker can start now."""
+        command = msgspec.structs.replace(
+            self._claim_args, limit=limit, watches_timeouts=self._watches_timeouts
+        )
+        if paused := self._load_failures.paused:
+            kinds = command.kinds.difference(*paused)
+            command = msgspec.structs.replace(
+                command, kinds=kinds, process_kinds=command.process_kinds & kinds
+            )
+        if command.process_kinds:
+            self._processes_left = self._processes.offer()
+            command = _within_processes(command, self._processes_left)
+        return self._handler_slots.reserve(command) if self._handler_slots.pools else command
 
     async def _pause(self, seconds: float) -> None:
         """Wait for the given time, or until the worker stops."""

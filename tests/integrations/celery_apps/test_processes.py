@@ -90,3 +90,36 @@ def test_a_chain_crosses_between_celerys_worker_and_ours(tmp_path):
         count = len(get((old.s() | pids.s() | old.s() | pids.s()).delay()))
     print(json.dumps([count, [run.view().execution_kind for run in ff.runs()]]))"""
     assert printed(tmp_path, "only=['pids'], process=False", body) == [4, ["pids", "pids"]]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_task_waits_while_no_process_can_import_the_app(tmp_path, pool):
+    body = f"""
+    app.conf.update(worker_pool={pool!r}, worker_max_tasks_per_child=1)
+    with ff.worker():
+        get(pids.apply_async(time_limit=60))
+        Path("down").touch()
+        result = pids.apply_async(time_limit=60)
+        until(lambda: len(Path("down").read_text()) >= 2)
+        [run] = ff.runs(tags={{"celery_id": result.id}})
+        seen = [result.state, run.state(), ff.runs(failing=True).count()]
+        if {pool == "threads"}:
+            assert get(old.delay()) == [os.getpid()]
+        Path("down").unlink()
+        print(json.dumps([*seen, len(get(result))]))
+elif Path("down").exists():
+    with open("down", "a") as tries:
+        tries.write("x")
+    raise ConnectionError("no secrets")"""
+    assert printed(tmp_path, "", body) == ["PENDING", "waiting", 0, 1]
+
+
+def test_a_worker_whose_first_processes_cannot_import_the_app_says_why(tmp_path):
+    body = """
+    try:
+        ff.run_worker(max_idle_s=0)
+    except Exception as error:
+        print(json.dumps(str(error)))
+else:
+    raise OSError("the port is taken")"""
+    assert printed(tmp_path, "", body).startswith("A pool process could not start or import the application")

@@ -14,7 +14,12 @@ from celery import states
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts import CancelExecutionArgs, ReadExecutionStateArgs, WriteNotesArgs
+from flowfabric.contracts import (
+    CancelExecutionArgs,
+    DelayExecutionArgs,
+    ReadExecutionStateArgs,
+    WriteNotesArgs,
+)
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.states import AttemptType, PublicState
 from flowfabric.core.policies import SELF_REPORTED
@@ -87,6 +92,8 @@ class Runs:
     ) -> None:
         """Submit the held messages, and return or raise so that the run gets the task's outcome."""
         leased, messages = execution.leased, execution.held.messages
+        if end.verdict is Verdict.UNSTARTED:
+            await _put_back(leased)
         retry, following, delay_s = leased.lease.claim.retry_count + 1, None, 0.0
         if end.verdict is Verdict.REQUEUED:
             following = replace(progress, retry=retry, is_redelivered=True)
@@ -218,7 +225,7 @@ def _note(leased: LeasedEngine, progress: Progress) -> WriteNotesArgs:
     )
 
 
-async def _send(leased: LeasedEngine, command: WriteNotesArgs | CancelExecutionArgs) -> None:
+async def _send(leased: LeasedEngine, command: Command[Any]) -> None:
     """Write under the lease, even during a hand-over. If it is lost, so is the outcome that follows."""
     with suppress(*LEASE_LOST):
         await leased.report(command)
@@ -235,6 +242,24 @@ async def _cancel(leased: LeasedEngine, reason: str) -> NoReturn:
         lease_epoch=claim.lease_epoch,
         attempt_id=claim.attempt_id,
     )
+    await _release(leased, command)
+
+
+async def _put_back(leased: LeasedEngine, until: int = 0) -> NoReturn:
+    """Return the current run to the queue, from the store's time ``until`` on. That counts as no failure."""
+    claim = leased.lease.claim
+    command = DelayExecutionArgs(
+        execution_id=claim.execution_id,
+        fence=claim.fence,
+        attempt_index=claim.attempt_index,
+        delay_until=until,
+        source=LEASE_HOLDER,
+    )
+    await _release(leased, command)
+
+
+async def _release(leased: LeasedEngine, command: CancelExecutionArgs | DelayExecutionArgs) -> NoReturn:
+    """Send a command that ends the lease, and leave the handler."""
     await _send(leased, command)
     leased.lease.note_stop(Stop.LOST)
-    raise LeaseLostInterrupt(reason)
+    raise LeaseLostInterrupt("the run has given its lease up")

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.integrations.celery.attachment import Attachment
     from flowfabric.worker.deadline import ShutdownDeadline
+    from flowfabric.worker.extensions import WorkerParts
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -99,7 +100,7 @@ class Service:
             self._attachment.handlers.add(name)
         return self._ff.handlers[name]
 
-    async def start(self, deadline: ShutdownDeadline) -> None:
+    async def start(self, worker: WorkerParts) -> None:
         """Declare quotas, end the schedules of removed beat entries, and start the pool."""
         attachment, pool = self._attachment, self._runs.pool
         current_runs.set(self._runs)
@@ -112,10 +113,10 @@ class Service:
                 self._register(schedule.name, beat.removed_entry, lane=self._lanes[0])
         if not pool.in_processes:
             await pool.threads.run(start_pool, attachment)
-        await pool.start()
+        await pool.start(worker.load_failures)
         log.info("Celery tasks run in %d %s", pool.size, "process(es)" if pool.in_processes else "thread(s)")
         await pool.chore(signals.worker_ready.send, attachment.worker)
-        self._watching = asyncio.create_task(self._watch(deadline), name="flowfabric celery")
+        self._watching = asyncio.create_task(self._watch(worker.deadline), name="flowfabric celery")
 
     async def stop(self) -> None:
         """End the pool, and send the shutdown signals if the worker has started."""

@@ -53,6 +53,8 @@ from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout, timer_key
 from flowfabric.task.journal.step_values import coded_step_bytes
+from flowfabric.task.leases.lease import Stop
+from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.leases.shields import CHECK_S
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
 from flowfabric.util.user_warnings import warn
@@ -560,9 +562,14 @@ async def call_in_process(
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
     pool, lease = runtime.processes(), journal.leased.lease
     step_key = runtime.key_of(journal_key) if is_step else None
-    answer = await pool.call(
-        function, timeout_ms, in_trace, carried, on_log, wait=lease.pool_wait, run=lease, step_key=step_key
-    )
+    call = functools.partial(pool.call, function, timeout_ms, in_trace, carried, on_log, step_key=step_key)
+    kinds, wait = frozenset({lease.claim.execution_kind}), lease.pool_wait or PoolWait()
+    while (answer := await call(wait=wait, run=lease, kinds=kinds)).pause is not None:
+        # Another worker may have a process. But returning the run would repeat its other running steps.
+        if len(lease.steps) <= is_step:
+            lease.stop(Stop.HAND_OVER)
+        with wait.waiting():
+            await asyncio.shield(answer.pause)
     await journal.leased.report_pool_wait()
     if records_usage:
         usage_key = attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS))

@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
 class PoolWait:
@@ -24,6 +29,15 @@ class PoolWait:
         """The time waited so far, including the current wait."""
         total_s, since = self._reading
         return int(1_000 * (total_s if since is None else total_s + time.monotonic() - since))
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count one more call as waiting during the block."""
+        self.count(waiting=1, running=0)
+        try:
+            yield
+        finally:
+            self.count(waiting=-1, running=0)
 
     def count(self, waiting: int, running: int) -> None:
         """Add to the numbers of the run's calls that wait for a process, and that have one."""

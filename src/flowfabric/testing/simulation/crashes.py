@@ -52,6 +52,7 @@ class SimulatedWorker:
     def __init__(self, worker: Worker, context: Context) -> None:
         self.worker = worker
         worker._watches_timeouts = False  # noqa: SLF001 - its timers do not follow the simulated clock
+        worker._load_failures.pauses_claims = False  # noqa: SLF001 - a test would wait for ever
         self.is_dead = False
         self.was_resumed = False
         self._lingering, self._unwound_at = 0, 0.0

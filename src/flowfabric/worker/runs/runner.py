@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.handlers.dependencies import Dependency
     from flowfabric.task.leases.outages import Outage
+    from flowfabric.task.process_failures import LoadFailures
     from flowfabric.task.process_places import ProcessPlaces
     from flowfabric.task.processes import ProcessPool
     from flowfabric.worker.slots import Slot
@@ -102,6 +103,7 @@ class Runner:
         tracing: RunTracing | None = None,
         processes: ProcessPlaces | None = None,
         max_process_runs: int | None = None,
+        load_failures: LoadFailures | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
         cache_limits: CacheLimits | None = None,
         dependencies: Sequence[Dependency] = (),
@@ -129,7 +131,7 @@ class Runner:
         self._instance_id = instance_id
         self._tracing = tracing
         self._pool: ProcessPool | None = None
-        self._pool_limits = processes, max_process_runs
+        self._pool_limits = processes, max_process_runs, load_failures
         self._worker = WorkerContext(
             Providers({} if dependency_overrides is None else dependency_overrides, dependencies),
             self._process_pool,
