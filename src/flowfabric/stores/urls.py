@@ -199,6 +199,13 @@ def missing_file(url: str) -> str | None:
     return None if path is None or Path(path).exists() else path
 
 
+def has_open_file() -> bool:
+    """Return whether this process has a SQLite store open, which a process forked now could never open."""
+    from flowfabric.stores.sqlite.lock import is_any_held
+
+    return is_any_held()
+
+
 async def store_exists(url: str) -> bool:
     """Return whether a store has been created. Opening it would create it.
 

@@ -38,13 +38,20 @@ UNGUARDED_EXIT: Final = 78
 """The exit code of a process whose import of the main script has tried to start a pool process."""
 
 
-def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list[Callable[[], None]]) -> None:
+def serve(
+    pipe: Connection,
+    lifeline: Connection,
+    index: int,
+    preparations: list[Callable[[], None]],
+    *,
+    is_forked: bool = False,
+) -> None:
     """Serve requests until the worker exits or sends an empty one. One without a context is a loader."""
     platform.enter_pool_process(lifeline)
     process: Any = multiprocessing.current_process()
     # A daemon process may not have children, but the called function may need to start processes.
     process.daemon, process.index = False, index
-    threading.Thread(target=_end_with_worker, daemon=True).start()
+    threading.Thread(target=_end_with_worker, args=[lifeline if is_forked else None], daemon=True).start()
     with default_signals_in_children(), suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
             if not (call_context := pipe.recv_bytes()):
@@ -65,12 +72,14 @@ def exit_if_importing_main() -> None:
         os._exit(UNGUARDED_EXIT)
 
 
-def _end_with_worker() -> None:
-    worker = multiprocessing.parent_process()
-    assert worker is not None
-    # Joining alone would also wait for the processes that the worker has forked, which share its pipe.
-    while worker.is_alive() and os.getppid() == worker.pid:
-        worker.join(POLL_S)
+def _end_with_worker(lifeline: Connection | None) -> None:
+    """Exit once the worker has. A process whose parent is not the worker waits for its lifeline to close."""
+    if lifeline is not None:
+        lifeline.poll(None)
+    elif worker := multiprocessing.parent_process():
+        # Joining alone would also wait for the processes that the worker has forked, which share its pipe.
+        while worker.is_alive() and os.getppid() == worker.pid:
+            worker.join(POLL_S)
     platform.kill_own_tree()
     os._exit(1)
 

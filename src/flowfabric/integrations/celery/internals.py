@@ -115,6 +115,13 @@ def load_tasks(app: Any, hostname: str) -> None:
     _state._set_task_join_will_block(_join_will_block)
 
 
+def import_for_tasks(app: Any) -> None:
+    """Import the result backend and what sending needs, as Celery's worker does before it forks."""
+    import celery.events  # noqa: F401 - the sender imports it
+
+    _ = app.backend, app.connection_for_write().get_transport_cls()
+
+
 def task_names(app: Any) -> set[str]:
     """Import the tasks without starting a worker, and return their names."""
     app.loader.import_default_modules()

@@ -55,6 +55,13 @@ def pool_of(attachment: Attachment, options: dict[str, Any]) -> tuple[bool, int]
     return in_processes, size or os.cpu_count() or 1
 
 
+def is_forked(attachment: Attachment) -> bool:
+    """Return whether Celery would fork the pool. Any other app has never shown that it survives a fork."""
+    method = attachment.celery.conf.get("worker_pool_start_method") or "fork"
+    is_prefork = _POOLS.get(attachment.worker.pool_cls, False)
+    return is_prefork and method == "fork" and attachment.options.process is not False
+
+
 def warn_of_unsupported(attachment: Attachment) -> None:
     """Name each configured feature that has no effect, or whose messages will be refused."""
     for problem, remedy in (*_ignored_settings(attachment), *_unsupported_tasks(attachment)):

@@ -114,6 +114,11 @@ _open_at_fork: set[tuple[int, int]] = set()
 """The lock files of the databases that were open when this process was forked."""
 
 
+def is_any_held() -> bool:
+    """Return whether this process has a database file open."""
+    return bool(_users)
+
+
 def _after_fork() -> None:
     global _users_lock  # noqa: PLW0603 - a thread of the parent may have held it
     _users_lock = threading.RLock()
