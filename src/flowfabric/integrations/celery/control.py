@@ -14,8 +14,9 @@ from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
-from celery.exceptions import ImproperlyConfigured, OperationalError
+from celery.exceptions import ImproperlyConfigured
 from kombu.utils.imports import symbol_by_name
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.submissions import Submissions
@@ -24,7 +25,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import ID_TAG, report_kind
-from flowfabric.integrations.celery.store_calls import call_store
+from flowfabric.integrations.celery.store_calls import call_store, calling_run
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -104,7 +105,7 @@ def install_control(attachment: Attachment) -> None:
 
 
 def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> None:
-    app, idle = attachment.access.app, list[str]()
+    app, idle, submitter_id = attachment.access.app, set[str](), calling_run()
 
     async def revoke_one(engine: AnyEngine, task_id: str) -> None:
         for reason in (REVOKED, TERMINATED) if terminate else (REVOKED,):
@@ -112,7 +113,7 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
             [command] = await Submissions({}, app.namespace).creations(
                 engine, REQUEST_KIND, [task_id], {"lane": REQUEST_KIND, "idempotency_key": key}
             )
-            created = await engine.execute(command)
+            created = await engine.execute(replace(command, submitted_by=submitter_id))
             await engine.execute(CancelExecutionArgs(execution_id=created.execution_id, reason=reason))
         is_running = False
         async for run in app.runs(tags={ID_TAG: task_id}, state="open"):
@@ -125,15 +126,12 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
                 else:
                     await run.cancel(REVOKED)
         if not is_running:
-            idle.append(task_id)
+            idle.add(task_id)
 
     async def revoke_all(engine: AnyEngine) -> None:
         for first in range(0, len(task_ids), IDS_AT_ONCE):
             await asyncio.gather(*(revoke_one(engine, one) for one in task_ids[first : first + IDS_AT_ONCE]))
 
-    try:
-        call_store(attachment.access, revoke_all)
-    except errors.StoreError as error:
-        raise OperationalError(str(error)) from error
+    call_store(attachment.access, revoke_all)
     for task_id in idle:
         internals.mark_unstarted_as_revoked(attachment.celery, task_id)

@@ -169,6 +169,7 @@ class Runs:
             return  # A process of 0.1.0, which does not know the category, has stored this hook.
         view = await self._app.run(failure.execution_id).view()
         if failure.generation in (None, view.generation):
+            self.pool.work_for(leased_engine())
             await self.pool.chore(self._report, failure)
 
     def _report(self, failure: Failure[Message]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import logging
 from contextvars import ContextVar
@@ -12,13 +11,13 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from celery.exceptions import ImproperlyConfigured, OperationalError
+from celery.exceptions import ImproperlyConfigured
+from msgspec.structs import replace
 
-from flowfabric import errors
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import ID_TAG, Message, message_of, report_kind
-from flowfabric.integrations.celery.store_calls import call_store
+from flowfabric.integrations.celery.store_calls import call_store, calling_run
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -131,26 +130,16 @@ def _publish(
     if (holding := held.get()) is not None and (holding.holds_all or holding.is_retry(message)):
         holding.messages.append(message)
         return
+    command, submitter_id = None, calling_run()
 
     async def submit(engine: AnyEngine) -> None:
-        command = await creation_of(attachment, engine, message, send_once.get())
-        retries, tried = retry_policy.get("max_retries") if properties["retry"] else 0, 0
-        while True:
-            try:
-                await engine.execute(command)  # A repeat has the same id, so it creates no second run.
-            except errors.StoreError as error:
-                if not error.retryable or tried == retries:
-                    raise
-            else:
-                return
-            pause_s = retry_policy.get("interval_start", 0) + tried * retry_policy.get("interval_step", 0.2)
-            await asyncio.sleep(min(pause_s, retry_policy.get("interval_max", 1)))
-            tried += 1
+        nonlocal command
+        # A repeat has the same id, so it creates no second run.
+        command = command or await creation_of(attachment, engine, message, send_once.get())
+        # A full store accepts the work of a run, which would otherwise wait for itself to make room.
+        await engine.execute(replace(command, submitted_by=submitter_id))
 
-    try:
-        call_store(attachment.access, submit)
-    except errors.StoreError as error:
-        raise OperationalError(str(error)) from error  # Applications catch this for a broker's outage.
+    call_store(attachment.access, submit, retry_policy if properties["retry"] else None)
 
 
 async def creation_of(
