@@ -44,6 +44,29 @@ def test_a_message_is_a_run_with_its_name_queue_id_and_time(app, ff):
     assert (run.state(), on_broker(app)) == ("delayed", 0)
 
 
+@pytest.mark.parametrize(
+    "settings", [{"timezone": "Asia/Tokyo"}, {"timezone": "America/Chicago", "enable_utc": False}]
+)
+def test_a_time_without_a_zone_is_utc(app, ff, did, settings):
+    app.conf.update(settings)
+    attach(app, ff)
+    now, hour = datetime.now(UTC).replace(tzinfo=None), timedelta(hours=1)
+    job = app.define(name="job")(did.append)
+    again = app.define(name="again", bind=True)(lambda task: task.retry(eta=now + hour))
+    results = [
+        job.apply_async(["later"], eta=now + hour),
+        job.apply_async(["due"], eta=now, expires=now + hour),
+        job.apply_async(["expired"], expires=now - hour),
+        again.delay(),
+    ]
+    ff.run_worker(max_idle_s=0.2)
+    assert (did, [result.state for result in results]) == (
+        ["due"],
+        ["PENDING", "SUCCESS", "REVOKED", "RETRY"],
+    )
+    assert ff.runs(state="delayed").count() == 2
+
+
 @pytest.mark.central
 @pytest.mark.parametrize(
     ("settings", "options", "words"),

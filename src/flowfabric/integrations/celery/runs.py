@@ -68,7 +68,7 @@ class Runs:
         bind(celery_id=id_of(message))
         await self._require_unrevoked(leased, message)
         if progress.retry > claim.retry_count:
-            delay_s = delay_s_of(self._attachment.celery, message)
+            delay_s = delay_s_of(message)
             raise Retry(
                 "its worker had ended while it stored this retry", category=RETRY_CATEGORY, after=delay_s
             )
@@ -100,7 +100,7 @@ class Runs:
         elif end.verdict is Verdict.RETRIED and (retries := list(filter(execution.held.is_retry, messages))):
             candidate = progress.retried(first, retries[-1], retry)
             if self._fits_same_run(leased, message, retries[-1], candidate):
-                following, delay_s = candidate, delay_s_of(self._attachment.celery, retries[-1])
+                following, delay_s = candidate, delay_s_of(retries[-1])
                 messages.remove(retries[-1])
         for one in messages:
             await leased.execute_unfenced(await creation_of(self._attachment, self._app.engine, one))
@@ -125,7 +125,7 @@ class Runs:
         """Return whether a retry can be a further attempt. Notes are small, and never encrypted."""
         return (
             (old.queue, old.properties.get("priority")) == (new.queue, new.properties.get("priority"))
-            and delay_s_of(self._attachment.celery, new) * 1_000 <= HINT_MS_MAX
+            and delay_s_of(new) * 1_000 <= HINT_MS_MAX
             and len(progress.note()) <= NOTES_BYTES_MAX // 2
             and not (leased.hides_values and "body" in progress.fields)
         )

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from celery.exceptions import ImproperlyConfigured
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from msgspec.structs import replace
 
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
@@ -154,7 +155,7 @@ async def creation_of(
         {
             "lane": message.queue,
             "priority": priority_of(attachment, message),
-            "delay": delay_s_of(attachment.celery, message) or None,
+            "delay": delay_s_of(message) or None,
             "tags": {ID_TAG: id_of(message)},
             "policy": ExecutionPolicy(on_failure=hook),
             "idempotency_key": key,
@@ -169,12 +170,12 @@ def id_of(message: Message) -> str:
     return task_id if isinstance(task_id, str) else str(message.decoded_headers()["id"])
 
 
-def delay_s_of(app: Any, message: Message) -> float:
+def delay_s_of(message: Message) -> float:
     """Return the time until a message's ``eta``, by this host's clock, from which Celery has computed it."""
     if not (text := message.headers.get("eta")):
         return 0
-    eta = datetime.fromisoformat(text)
-    return max((eta.replace(tzinfo=eta.tzinfo or app.timezone) - datetime.now(UTC)).total_seconds(), 0)
+    eta: datetime = maybe_make_aware(maybe_iso8601(text))  # Without a zone, Celery's worker reads UTC.
+    return max((eta - datetime.now(UTC)).total_seconds(), 0)
 
 
 def queue_of(app: Any, task: str, exchange: str, routing_key: str, declared: Any = None) -> str:
