@@ -45,6 +45,12 @@ def test_values_have_their_form(app):
     assert internals.error_of(internals.info_of(error := KeyError()))[0] is error
 
 
+def test_the_functions_of_chords_have_their_names(app):
+    functions = app.backend.on_chord_part_return, app.tasks["celery.chord_unlock"].run
+    assert tuple(one.__code__.co_name for one in functions) == internals.SENDS_CHORD_BODY
+    assert (app.backend.chord_error_from_stack.__code__.co_name,) == internals.FAILS_CHORD_BODY
+
+
 def test_no_other_module_imports_celerys_internals():
     for path in set(Path(internals.__file__).parent.glob("*.py")) - {Path(internals.__file__)}:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):

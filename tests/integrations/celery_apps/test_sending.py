@@ -136,7 +136,7 @@ def test_events_and_other_signals_for_terminate_are_reported(app, ff, caplog):
 
 def test_a_message_over_the_size_limit_is_refused(app, ff):
     attach(app, ff)
-    with pytest.raises(errors.InvalidInput, match=r"1048576|1,048,576|1 MiB"):
+    with pytest.raises(errors.InvalidInput, match=r"task job is too large.*1048576.*compression.*Offload"):
         app.send_task("job", ["x" * 1_100_000])
     assert ff.runs().count() == 0
 

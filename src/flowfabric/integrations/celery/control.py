@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 import logging
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -44,6 +45,7 @@ EXPIRED: Final = "expired"
 REQUEST_KIND: Final = "celery.revoke"
 IDS_AT_ONCE: Final = 50
 _KILLING_SIGNALS: Final = (None, "TERM", "KILL", "SIGTERM", "SIGKILL", 9, 15)
+_deferred: Final[ContextVar[set[str] | None]] = ContextVar("flowfabric_celery_revoked", default=None)
 
 
 def request_of(namespace: str, task_id: str, reason: str) -> FindRunArgs:
@@ -133,5 +135,22 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
             await asyncio.gather(*(revoke_one(engine, one) for one in task_ids[first : first + IDS_AT_ONCE]))
 
     call_store(attachment.access, revoke_all)
+    # Celery 5.6 revokes the body of a failed chord first, and expects to store its failure sooner.
+    if (deferred := _deferred.get()) is not None and internals.is_inside(internals.FAILS_CHORD_BODY):
+        deferred |= idle
+        return
     for task_id in idle:
         internals.mark_unstarted_as_revoked(attachment.celery, task_id)
+
+
+@contextmanager
+def as_worker(app: Any) -> Iterator[None]:
+    """Run Celery's code as its worker would, and then store the revocations of failed chords' bodies."""
+    token = _deferred.set(task_ids := set[str]())
+    try:
+        with internals.as_worker(app):
+            yield
+    finally:
+        _deferred.reset(token)
+    for task_id in task_ids:
+        internals.mark_unstarted_as_revoked(app, task_id)

@@ -8,6 +8,7 @@ import logging
 import sys
 import threading
 import time
+import traceback
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 PROTOCOL: Final = 2
 DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
 DEFAULT_SCHEDULER: Final = "celery.beat:PersistentScheduler"
+SENDS_CHORD_BODY: Final = ("on_chord_part_return", "unlock_chord")
+"""The functions that send a chord's body, and store its failure instead of raising if they cannot."""
+FAILS_CHORD_BODY: Final = ("chord_error_from_stack",)
 
 # Sending
 
@@ -44,6 +48,11 @@ def replace_producer(app: Any, is_moved: Callable[[str], bool], publish: Callabl
 
     vars(send)["is_replaced"] = True
     app.amqp.send_task_message = send
+
+
+def is_inside(functions: tuple[str, ...]) -> bool:
+    """Return whether the current code has been called by a function with one of these names."""
+    return any(frame.f_code.co_name in functions for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def keep_beat_from_broker(app: Any) -> None:

@@ -30,7 +30,7 @@ from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.control import EXPIRED, REVOKED, TERMINATED, request_of
 from flowfabric.integrations.celery.execution import End, Execution, Pool, Verdict
 from flowfabric.integrations.celery.messages import Message, Progress
-from flowfabric.integrations.celery.sending import creation_of, delay_s_of, id_of
+from flowfabric.integrations.celery.sending import creation_of, delay_s_of, explaining_size, id_of
 from flowfabric.observability.logs import bind
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.calls.backoff import HINT_MS_MAX
@@ -103,7 +103,8 @@ class Runs:
                 following, delay_s = candidate, delay_s_of(retries[-1])
                 messages.remove(retries[-1])
         for one in messages:
-            await leased.execute_unfenced(await creation_of(self._attachment, self._app.engine, one))
+            with explaining_size(one):
+                await leased.execute_unfenced(await creation_of(self._attachment, self._app.engine, one))
         if end.verdict in (Verdict.EXPIRED, Verdict.TERMINATED):
             await _cancel(leased, EXPIRED if end.verdict is Verdict.EXPIRED else TERMINATED)
         if end.error is None:

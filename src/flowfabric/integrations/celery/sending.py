@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -15,14 +16,18 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from msgspec.structs import replace
 
+from flowfabric import errors
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import ID_TAG, Message, message_of, report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
+from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.integrations.celery.attachment import Attachment
@@ -46,12 +51,14 @@ class Held:
 
     Attributes:
         holds_all: whether all messages are held, because the task's process cannot open the store.
+        unsent: why a chord's body could not be sent, or an empty text. Celery catches that error.
     """
 
     task_id: str
     retries: int
     holds_all: bool = False
     messages: list[Message] = field(default_factory=list)
+    unsent: str = ""
 
     def is_retry(self, message: Message) -> bool:
         """Return whether a message is a retry of the running task."""
@@ -69,10 +76,15 @@ def install_sender(attachment: Attachment) -> None:
 
     @functools.wraps(app.send_task)
     def send_task(name: str, *args: Any, **options: Any) -> Any:
-        if attachment.is_moved(name):
-            require_supported(app)
-            internals.replace_producer(app, attachment.is_moved, functools.partial(_publish, attachment))
-        return type(app).send_task(app, name, *args, **options)  # Instrumentations patch the class.
+        try:
+            if attachment.is_moved(name):
+                require_supported(app)
+                internals.replace_producer(app, attachment.is_moved, functools.partial(_publish, attachment))
+            return type(app).send_task(app, name, *args, **options)  # Instrumentations patch the class.
+        except Exception as error:
+            if (holding := held.get()) is not None and internals.is_inside(internals.SENDS_CHORD_BODY):
+                holding.unsent = f"The body {name} of its chord could not be sent: {summary(error)}"
+            raise
 
     app.send_task = send_task
     internals.name_main_tasks_alike(app)
@@ -140,7 +152,24 @@ def _publish(
         # A full store accepts the work of a run, which would otherwise wait for itself to make room.
         await engine.execute(replace(command, submitted_by=submitter_id))
 
-    call_store(attachment.access, submit, retry_policy if properties["retry"] else None)
+    with explaining_size(message):
+        call_store(attachment.access, submit, retry_policy if properties["retry"] else None)
+
+
+@contextmanager
+def explaining_size(message: Message) -> Iterator[None]:
+    """Name the task and the remedies if the block is refused because a message is too large."""
+    try:
+        yield
+    except errors.InvalidInput as error:
+        if error.field != "input_payload":
+            raise
+        raise errors.InvalidInput(
+            f"The message for the task {message.headers['task']} is too large: it may have {error.rule}, but "
+            f"has {error.value.strip('<>')}. Send it with Celery's option compression, or give the "
+            "FlowFabric app the codec Offload.",
+            **error.details,
+        ) from None
 
 
 async def creation_of(
