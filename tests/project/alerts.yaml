@@ -5,6 +5,15 @@ evaluation_interval: 1m
 tests:
   # Healthy systems, in which no alert fires at any time
 
+  - name: a task that mostly ends with an error that it expects
+    interval: 1m
+    input_series:
+      - {series: 'ff_execution_ended_total{kind="charge", outcome="expected_error"}', values: 0+100x120}
+      - {series: 'ff_execution_ended_total{kind="charge", outcome="completed"}', values: 0+5x120}
+      - {series: 'ff_execution_ended_total{kind="charge", outcome="failed"}', values: 0+1x120}
+    promql_expr_test: &never
+      - {expr: 'max_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 2h, exp_samples: []}
+
   - name: a burst that drains
     interval: 1m
     input_series:
@@ -12,8 +21,7 @@ tests:
       - {series: 'ff_queue_depth{lane="over eight minutes"}', values: 0x30 1000+1000x7 8000-80x90}
       - {series: 'ff_queue_depth{lane="new"}', values: _x30 5000-50x100}
       - {series: 'ff_queue_depth{lane="beyond counting"}', values: 0x30 20000x20 19000-200x80}
-    promql_expr_test: &never
-      - {expr: 'max_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 2h, exp_samples: []}
+    promql_expr_test: *never
 
   - name: queues that are short, steady or emptied again and again
     interval: 1m

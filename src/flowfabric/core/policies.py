@@ -29,9 +29,12 @@ TRANSIENT: Final = "transient"
 """The category of a ``Retry`` that states none."""
 SELF_REPORTED: Final = "self_reported"
 """The category of a failure that its handler has reported already, and which starts no failure hook."""
+EXPECTED_ERROR: Final = "expected_error"
+"""The same for a failure that the application expects, which metrics do not count as failed."""
+REPORTED: Final = frozenset({SELF_REPORTED, EXPECTED_ERROR})
 NEVER_RETRIED: Final = frozenset(
     {
-        SELF_REPORTED,
+        *REPORTED,
         "permanent",
         "cancelled",
         "fatal",

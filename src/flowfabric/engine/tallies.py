@@ -24,6 +24,7 @@ from flowfabric.core.commands import AddKindTalliesArgs, SaveTallyArgs
 from flowfabric.core.events import Family
 from flowfabric.core.filters import FAILURES
 from flowfabric.core.histograms import observe
+from flowfabric.core.policies import EXPECTED_ERROR
 from flowfabric.core.records import BudgetLedger, Execution, KindTally, TallyRow
 from flowfabric.core.rules.tallies import kind_tally_keys, sum_by_kind
 from flowfabric.engine.budget_tallies import BudgetTallies
@@ -130,6 +131,8 @@ class Tallies:
             waited_ms = None if execution.completed_at is None else execution.waited_ms
             if self._observer is not None:
                 outcome = "completed" if end.name == TerminalOutcome.SUCCESS else str(end.name)
+                if outcome == "failed" and execution.failure_category == EXPECTED_ERROR:
+                    outcome = EXPECTED_ERROR
                 durations_ms = None if waited_ms is None else (waited_ms, execution.ran_ms)
                 self._observer.execution_ended(kind, outcome, durations_ms)
             if end.name not in _COUNTED:

@@ -33,14 +33,14 @@ def is_marked_final(error: BaseException) -> bool:
     return _FINAL in vars(error)
 
 
-def mark_reported(error: BaseException) -> None:
-    """Mark an exception that another framework has handled, so that neither a retry nor a hook follows."""
-    vars(error)[_REPORTED] = True
+def mark_reported(error: BaseException, category: str) -> None:
+    """Mark an exception that another framework has handled, with one of the categories that start no hook."""
+    vars(error)[_REPORTED] = category
 
 
-def is_marked_reported(error: BaseException) -> bool:
-    """Return whether ``mark_reported`` was called for an exception."""
-    return _REPORTED in vars(error)
+def reported_category(error: BaseException) -> str | None:
+    """Return the category given to ``mark_reported``, or None."""
+    return vars(error).get(_REPORTED)
 
 
 def mark_logged(error: BaseException, traceback: str) -> None:

@@ -106,7 +106,7 @@ _METRICS: Final = {
     "ff_submit_to_complete_seconds{lane}": "Time from submission to completion, for runs whose id "
     "contains the submission time.",
     "ff_execution_ended_total{kind,outcome}": "Runs that this process ended in the store, by outcome: "
-    "completed, failed, expired, cancelled or skipped.",
+    "completed, failed, expired, cancelled, skipped, or expected_error for a Celery task's throws.",
     "ff_execution_waiting_seconds{kind}": "Time from becoming due to the first claim, observed when the "
     "run ends.",
     "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the run ends.",

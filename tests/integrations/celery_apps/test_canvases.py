@@ -1,8 +1,9 @@
 """Canvases whose next message cannot be sent, and chords that poll or fail."""
 
 import pytest
-from celery import VERSION, chord, group
+from celery import VERSION, chord, group, signals
 
+from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.integrations.celery import attach
 from tests.support.polling import block_until
 
@@ -76,3 +77,36 @@ def test_a_failed_chords_group_is_never_shown_as_revoked(app, ff, monkeypatch):
     expected = ["FAILURE"] * (VERSION[:2] >= (5, 6))
     for member in body.results:
         assert [state for task_id, state in states if task_id == member.id] == expected
+
+
+@pytest.fixture
+def polling(app, ff, tmp_path):
+    """A chord whose member is not due, on a backend that Celery has to poll."""
+    app.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
+    app.conf.result_chord_retry_interval = 0.01
+    attach(app, ff)
+    app.AsyncResult("creates the tables").ready()
+    job = app.define(name="job")(lambda *_: "done")
+    return lambda **options: chord([job.s().set(countdown=600)], job.s()).apply_async(**options)
+
+
+@pytest.mark.library
+def test_a_chords_polling_is_no_failed_try(ff, polling, did):
+    signals.task_retry.connect(lambda **_: did.append(ff.runs(failing=True).count()), weak=False)
+    result = polling()
+    with ff.worker():
+        block_until(lambda: len(did) > 3)
+        [member], [unlock] = ff.runs(kind="job"), ff.runs(kind="celery.chord_unlock")
+        member.run_now()
+        block_until(result.ready)
+    attempts = ff.engine.execute(ListAttemptsArgs(execution_id=unlock.execution_id)).attempts
+    assert (set(did), result.result, len(attempts)) == ({0}, "done", 1)
+
+
+@pytest.mark.library
+def test_celery_still_counts_the_polls(ff, polling, did):
+    signals.task_retry.connect(lambda **_: did.append("poll"), weak=False)
+    polling(max_retries=3)
+    with ff.worker():
+        block_until(lambda: ff.runs(kind="celery.chord_unlock", state="failed").count())
+    assert len(did) == 3

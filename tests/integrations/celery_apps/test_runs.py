@@ -14,6 +14,7 @@ from flowfabric import FlowFabric, SyncTask, step, sync
 from flowfabric.codec import Encrypt
 from flowfabric.contracts import ClaimBatchArgs, DelayExecutionArgs, RevokeLeaseArgs
 from flowfabric.integrations.celery import attach, runs, service
+from flowfabric.observability.metrics import Metrics
 from flowfabric.testing import simulate
 from tests.support.polling import block_until, until
 
@@ -467,7 +468,7 @@ def test_a_task_may_join_with_permission_while_others_start(app, ff):
 
 @pytest.mark.parametrize("error", [StopIteration, KeyError])
 def test_a_failure_without_a_stored_result_is_announced_once(app, ff, did, monkeypatch, error):
-    monkeypatch.setattr("flowfabric.core.rules.shared.failure_hooks.SELF_REPORTED", "as in the last release")
+    monkeypatch.setattr("flowfabric.core.rules.shared.failure_hooks.REPORTED", ())  # as in an older server
     attach(app, ff)
     signals.task_failure.connect(lambda exception, **_: did.append(type(exception)), weak=False)
 
@@ -479,3 +480,18 @@ def test_a_failure_without_a_stored_result_is_announced_once(app, ff, did, monke
     with ff.worker():
         block_until(lambda: ff.runs(kind="celery.report:celery", state="completed").count())
     assert did == [error]
+
+
+def test_an_error_in_throws_has_a_category_and_an_outcome_of_its_own(app):
+    metrics = Metrics()
+    with sync.FlowFabric("memory://", metrics=metrics) as ff:
+        attach(app, ff)
+        job = app.define(name="job", throws=(LookupError,), ignore_result=True)(lambda key: {}[key])
+        results = job.delay("missing"), job.delay([])
+        with ff.worker():
+            settled(ff)
+        categories = [runs_of(ff, result)[0].view().failure_category for result in results]
+        assert (categories, ff.runs().count()) == (["expected_error", "self_reported"], 2)
+    for outcome in ("expected_error", "failed"):
+        labels = {"kind": "job", "outcome": outcome}
+        assert metrics.registry.get_sample_value("ff_execution_ended_total", labels) == 1

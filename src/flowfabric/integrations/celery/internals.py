@@ -27,6 +27,8 @@ DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
 DEFAULT_SCHEDULER: Final = "celery.beat:PersistentScheduler"
 SENDS_CHORD_BODY: Final = ("on_chord_part_return", "unlock_chord")
 """The functions that send a chord's body, and store its failure instead of raising if they cannot."""
+CHORD_UNLOCK: Final = "celery.chord_unlock"
+"""The task that polls a chord's members by retrying, on a result backend without counters."""
 FAILS_CHORD_BODY: Final = ("chord_error_from_stack",)
 
 # Sending
@@ -202,20 +204,27 @@ def as_worker(app: Any) -> Iterator[None]:
 
 
 class Traced(NamedTuple):
-    """The tracer's result, for ``Request.on_success``. The value of a failure is its ``ExceptionInfo``."""
+    """The tracer's result. The value of a failure is its ``ExceptionInfo``.
+
+    Attributes:
+        is_expected: whether the task has failed with an error that it lists in ``throws``.
+    """
 
     has_failed: int
     value: Any
     runtime_s: float | None
+    is_expected: bool = False
 
 
 def trace(app: Any, name: str, context: dict[str, Any], hostname: str) -> Traced:
     """Execute a task with Celery's tracer, which also stores its result and continues its canvas."""
     from celery.app.trace import trace_task
 
-    arguments = context["id"], context["args"], context["kwargs"], context
-    value, info, runtime_s, text = trace_task(app.tasks[name], *arguments, app=app, hostname=hostname)
-    return Traced(1, value, runtime_s) if info else Traced(0, text, runtime_s)
+    task, arguments = app.tasks[name], (context["id"], context["args"], context["kwargs"], context)
+    value, info, runtime_s, text = trace_task(task, *arguments, app=app, hostname=hostname)
+    if not info:
+        return Traced(0, text, runtime_s)
+    return Traced(1, value, runtime_s, isinstance(info.retval, task.throws or ()))
 
 
 def info_of(error: BaseException) -> Any:
@@ -309,7 +318,7 @@ class Delivery:
 
     def finish(self, traced: Traced) -> None:
         """Note that the tracer has returned."""
-        self.request.on_success(tuple(traced))
+        self.request.on_success((traced.has_failed, traced.value, traced.runtime_s))
 
     def fail(self, error: BaseException) -> None:
         """Report an end that the tracer has not seen. Otherwise ``get`` and chords would wait for ever."""

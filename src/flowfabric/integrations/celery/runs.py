@@ -22,7 +22,7 @@ from flowfabric.contracts import (
 )
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.states import AttemptType, PublicState
-from flowfabric.core.policies import SELF_REPORTED
+from flowfabric.core.policies import EXPECTED_ERROR, REPORTED, SELF_REPORTED
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.exceptions import Retry, mark_logged, mark_reported
 from flowfabric.handlers.failures import Failure
@@ -94,7 +94,7 @@ class Runs:
         leased, messages = execution.leased, execution.held.messages
         if end.verdict is Verdict.UNSTARTED:
             await _put_back(leased)
-        retry, following, delay_s = leased.lease.claim.retry_count + 1, None, 0.0
+        retry, following, delay_s = leased.lease.claim.retry_count + (not end.is_expected), None, 0.0
         if end.verdict is Verdict.REQUEUED:
             following = replace(progress, retry=retry, is_redelivered=True)
         elif end.verdict is Verdict.RETRIED and (retries := list(filter(execution.held.is_retry, messages))):
@@ -112,13 +112,15 @@ class Runs:
         if following is not None:
             await self._require_unrevoked(leased, message)
             await _send(leased, _note(leased, following))
+            if end.is_expected:
+                await _put_back(leased, await leased.now() + round(delay_s * 1_000))
             text = str(end.error) if end.verdict is Verdict.RETRIED else f"requeued after {end.error!r}"
             mark_logged(error := Retry(text, category=RETRY_CATEGORY, after=delay_s), end.traceback or text)
             raise error
         if end.verdict is Verdict.FAILED:
             # A coroutine cannot raise StopIteration.
             failure = RuntimeError(summary(end.error)) if isinstance(end.error, StopIteration) else end.error
-            mark_reported(failure)
+            mark_reported(failure, EXPECTED_ERROR if end.is_expected else SELF_REPORTED)
             mark_logged(failure, end.traceback or summary(failure))
             raise failure from None
 
@@ -166,8 +168,8 @@ class Runs:
 
     async def report(self, failure: Failure[Message]) -> None:
         """Tell Celery of a run that has ended without its knowledge, unless it has been replayed since."""
-        if failure.state == "failed" and failure.category == SELF_REPORTED:
-            return  # A process of 0.1.0, which does not know the category, has stored this hook.
+        if failure.state == "failed" and failure.category in REPORTED:
+            return  # An older server, which does not know the category, has stored this hook.
         view = await self._app.run(failure.execution_id).view()
         if failure.generation in (None, view.generation):
             self.pool.work_for(leased_engine())

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
-from flowfabric.core.policies import SELF_REPORTED
 from flowfabric.handlers.error_conditions import UNSTATED, is_named
-from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final, is_marked_reported, logged_traceback
+from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final, logged_traceback, reported_category
 from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.stored_errors.exceptions import RemoteTraceback
 from flowfabric.util.redaction import Redactor, mask
@@ -56,8 +55,8 @@ def category_of(
         handler: the execution's handler. It provides the exception classes in ``retry_on``, which the policy
             stores only by name.
     """
-    if is_marked_reported(error):
-        return SELF_REPORTED
+    if reported := reported_category(error):
+        return reported
     leaves = list(_leaves(error))
     for kind, category in FINAL.items():
         if any(isinstance(leaf, kind) for leaf in leaves):

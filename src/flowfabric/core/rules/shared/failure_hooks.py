@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.filters import failure_step_of, successor_of
-from flowfabric.core.policies import SELF_REPORTED
+from flowfabric.core.policies import REPORTED
 from flowfabric.core.records import Ending, Execution, Message
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 
@@ -28,7 +28,7 @@ def queue_failure_hook(work: Work, execution: Execution) -> None:
     """
     if execution.policy is None or execution.policy.on_failure is None or execution.hook_of:
         return
-    if execution.outcome is TerminalOutcome.FAILED and execution.failure_category == SELF_REPORTED:
+    if execution.outcome is TerminalOutcome.FAILED and execution.failure_category in REPORTED:
         return
     cause = f"{FAILED}/{execution.replay_count}"
     ending = Ending(
