@@ -7,19 +7,25 @@ from pathlib import Path
 
 import pytest
 
+from flowfabric.sync import FlowFabric
 from tests.server.threaded import served_from_a_thread
 from tests.support import postgres, valkey
 
 PROGRAM = Path(__file__).with_name("forking.py")
+THREADED = Path(__file__).with_name("threaded_children.py")
 OPEN_AT_FORK = "was open when this process was forked"
 ALL_IS_WELL = ["waiting waiting {'tokens': 9}", "waiting"]
 IN_MEMORY = "in the memory of the process that this one was forked from"
 
 
-def after_fork(url: str) -> list[str]:
+def after_fork(url: str, *arguments: str, program: Path = PROGRAM) -> list[str]:
     """What the forked process prints, then the first one."""
     done = subprocess.run(
-        [sys.executable, str(PROGRAM), url], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, str(program), url, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()
@@ -55,3 +61,23 @@ def test_a_forked_process_is_told_why_it_cannot_use_a_store(url: str, why: str, 
     told, afterwards = after_fork(url.format(tmp_path))
     assert why in told
     assert afterwards == "waiting"
+
+
+@pytest.mark.subprocess
+@pytest.mark.server
+@pytest.mark.slow
+@pytest.mark.parametrize("caller", ["submit", "start", "celery"])
+@pytest.mark.parametrize("how", ["python"])
+def test_calls_wait_while_the_app_restarts_after_a_fork(how: str, caller: str, tmp_path: Path) -> None:
+    url = postgres.durable_server().url(schema=postgres.schema_of(tmp_path))
+    assert after_fork(url, how, caller, program=THREADED) == ["sent"] * 16
+    with FlowFabric(url) as ff:
+        assert [ff.runs(kind=kind).count() for kind in ("parent", "child", "prepare")] == [2, 16, 3]
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["python"])
+def test_every_thread_is_told_that_the_file_was_open_at_the_fork(how: str, tmp_path: Path) -> None:
+    told = after_fork(f"sqlite:///{tmp_path}/work.db", how, "submit", program=THREADED)
+    assert [OPEN_AT_FORK in line for line in told] == [True] * 16

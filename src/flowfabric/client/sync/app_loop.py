@@ -1,4 +1,7 @@
-"""The event loop in which an app runs for blocking callers, and the start that an app's first use makes."""
+"""The event loop in which an app runs for blocking callers, and the start that an app's first use makes.
+
+The first call in a forked process restarts an app that was running. Other calls wait for either start.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +32,20 @@ class AppLoop:
     """
 
     def __init__(self, engines: Engines, find_users: Callable[[], None] = lambda: None) -> None:
-        self.portal = Portal(self.start, self.start_if_first_use)
+        self.portal = Portal(self._before_call)
         self.starts_on_use = self._is_kept = self._is_opening = False
         self._engines, self._find_users = engines, find_users
 
     def start(self, *, scanners: bool = True) -> None:
         """Start the loop and the app, or count a further use of them."""
-        self.portal.open()
+        loop = self.portal.open()
         try:
-            self.portal.call(lambda: self._engines.start(scanners=scanners))
+            self.portal.require_outside()
+            loop.call(lambda: self._engines.start(scanners=scanners))
         except BaseException:
             self.portal.close()
             raise
+        self.portal.is_inherited = False
 
     def stop(self) -> None:
         """Undo one ``start``."""
@@ -49,6 +54,7 @@ class AppLoop:
             if self.portal.is_running and self.portal.has_users:
                 self.portal.call(self._engines.stop)
         finally:
+            self.portal.is_inherited = False
             self.portal.close()
             self._is_kept &= self.portal.has_users
 
@@ -74,11 +80,7 @@ class AppLoop:
         with self.portal.start_lock:
             # A fork ends the loop, and an async app's `stop` its engine.
             if not (self._is_kept and self.portal.is_running and self._engines.run_in(self.portal.loop)):
-                self._is_opening = self._engines.find() is None
-                try:
-                    self.start(scanners=False)
-                finally:
-                    self._is_opening = False
+                self._start_for_call(scanners=False)
                 self._is_kept = True
 
     def stop_keeping(self) -> None:
@@ -90,3 +92,19 @@ class AppLoop:
             was_kept, self._is_kept = self._is_kept, False
         if was_kept:
             self.stop()
+
+    def _before_call(self) -> None:
+        # The calls of `on_start` pass, because the engine is there before it begins.
+        if self.portal.is_inherited and not self._engines.run_in(self.portal.loop):
+            with self.portal.start_lock:
+                if self.portal.is_inherited:
+                    self._start_for_call(scanners=True)
+        self.start_if_first_use()
+
+    def _start_for_call(self, *, scanners: bool) -> None:
+        """Start the app while ``start_lock`` is held, and make other threads' calls wait for that."""
+        self._is_opening = self._engines.owner() is None
+        try:
+            self.start(scanners=scanners)
+        finally:
+            self._is_opening = False

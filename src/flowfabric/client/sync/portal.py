@@ -3,7 +3,7 @@
 - A call blocks only the calling thread. If the call is interrupted, its coroutine is cancelled.
 - The loop starts with the first ``open`` and stops with the last ``close``. Calls in flight then fail.
 - A call from the loop's own thread would deadlock, so it is rejected.
-- A forked process does not inherit the loop's thread. Its first call restarts the loop and the app.
+- A forked process does not inherit the loop's thread. Its first call has to open the portal again.
 """
 
 from __future__ import annotations
@@ -40,19 +40,16 @@ class Portal:
     """An event loop in a dedicated thread, which runs from the first ``open`` until the last ``close``.
 
     Args:
-        start_again: a function that reopens the portal and restarts the code in its loop, in a process that
-            was forked while the portal was open. Without it, calls in such a process are rejected.
         before_call: a function that runs in the calling thread before each call, and may open the portal.
 
     Attributes:
+        is_inherited: whether the portal was open when this process was forked, and its app is yet to restart.
         start_lock: a lock for ``before_call``, which a forked process gets anew.
     """
 
-    def __init__(
-        self, start_again: Callable[[], None] | None = None, before_call: Callable[[], None] = lambda: None
-    ) -> None:
-        self._start_again, self._before_call = start_again, before_call
-        self._is_kept_open = False
+    def __init__(self, before_call: Callable[[], None] = lambda: None) -> None:
+        self._before_call = before_call
+        self._is_kept_open = self.is_inherited = False
         self._lock, self.start_lock = threading.RLock(), threading.RLock()
         self._users = 0
         self._thread: threading.Thread | None = None
@@ -62,7 +59,7 @@ class Portal:
     @property
     def is_open(self) -> bool:
         """Whether the loop is running, or will be restarted by the next call."""
-        return self._owner is not None
+        return self._owner is not None or self.is_inherited
 
     @property
     def is_running(self) -> bool:
@@ -86,8 +83,8 @@ class Portal:
                 self.open()
                 self._is_kept_open = True
 
-    def open(self) -> None:
-        """Start the event loop, or increase its use count if it is already running."""
+    def open(self) -> OwnerLoop:
+        """Start the event loop, or increase its use count if it is already running, and return it."""
         with self._lock:
             self._users += 1
             if self._thread is None:
@@ -97,6 +94,8 @@ class Portal:
                 )
                 self._thread.start()
                 running.wait()
+            assert self._owner is not None
+            return self._owner
 
     def close(self) -> None:
         """Stop the event loop if ``close`` has now been called as many times as ``open``."""
@@ -125,12 +124,10 @@ class Portal:
             loop.run_forever()
 
     def after_fork(self) -> None:
-        """Reset the portal in a forked process, which lacks the loop's thread.
-
-        The next call restarts the loop.
-        """
+        """Reset the portal in a forked process, which lacks the loop's thread."""
+        self.is_inherited = self.is_open
         self._lock, self.start_lock = threading.RLock(), threading.RLock()
-        self._users, self._thread = 0, None
+        self._users, self._thread, self._owner = 0, None, None
         self._is_kept_open = False
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -160,25 +157,11 @@ class Portal:
 
     def _require_open(self) -> OwnerLoop:
         self.require_outside()
-        if self._thread is None and self._owner is not None and self._start_again is not None:
-            self._start_in_this_process(self._start_again)
         self._before_call()
         owner = self._owner
         if owner is None:
             raise RuntimeError(NOT_STARTED)
         return owner
-
-    def _start_in_this_process(self, start: Callable[[], None]) -> None:
-        with self._lock:
-            inherited = self._owner
-            if self._thread is None and inherited is not None:
-                try:
-                    start()
-                except BaseException:
-                    # Restore the inherited state, so that the next call tries to restart the loop again and
-                    # also gets the error.
-                    self._owner = inherited
-                    raise
 
     def require_outside(self) -> None:
         """Raise ``RuntimeError`` if called from the loop's own thread."""
