@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -136,7 +137,7 @@ async def test_an_app_that_was_started_before_a_fork_says_so_and_can_be_started_
 
     async with app:
         with monkeypatch.context() as after_fork:
-            after_fork.setattr(event_loop.os, "getpid", lambda: -1)
+            after_fork.setattr(event_loop, "os", SimpleNamespace(getpid=lambda: -1))
             assert await elsewhere(go_on) == "waiting"
 
 

@@ -67,7 +67,7 @@ def test_a_forked_process_is_told_why_it_cannot_use_a_store(url: str, why: str, 
 @pytest.mark.server
 @pytest.mark.slow
 @pytest.mark.parametrize("caller", ["submit", "start", "celery"])
-@pytest.mark.parametrize("how", ["python"])
+@pytest.mark.parametrize("how", ["hooks", "no hooks"])
 def test_calls_wait_while_the_app_restarts_after_a_fork(how: str, caller: str, tmp_path: Path) -> None:
     url = postgres.durable_server().url(schema=postgres.schema_of(tmp_path))
     assert after_fork(url, how, caller, program=THREADED) == ["sent"] * 16
@@ -77,7 +77,7 @@ def test_calls_wait_while_the_app_restarts_after_a_fork(how: str, caller: str, t
 
 @pytest.mark.subprocess
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["python"])
+@pytest.mark.parametrize("how", ["hooks", "no hooks"])
 def test_every_thread_is_told_that_the_file_was_open_at_the_fork(how: str, tmp_path: Path) -> None:
     told = after_fork(f"sqlite:///{tmp_path}/work.db", how, "submit", program=THREADED)
     assert [OPEN_AT_FORK in line for line in told] == [True] * 16

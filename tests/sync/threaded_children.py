@@ -8,11 +8,14 @@ import sys
 import threading
 import time
 
-from flowfabric.errors import FlowFabricError
-from flowfabric.sync import FlowFabric
-
 url, how, caller = sys.argv[1:]
-fork = {"python": os.fork}[how]
+if how != "hooks":
+    # As under uWSGI. A fork through libc could copy the interpreter's lock while the app's thread wants it.
+    os.register_at_fork = lambda **_: None
+
+from flowfabric.errors import FlowFabricError  # noqa: E402
+from flowfabric.sync import FlowFabric  # noqa: E402
+
 ff = FlowFabric(url)
 ready_in = set()
 
@@ -55,7 +58,7 @@ else:
 first_request("parent")
 
 for _ in range(2):
-    if not (child := fork()):
+    if not (child := os.fork()):
         barrier = threading.Barrier(8)
         threads = [threading.Thread(target=handle_request, args=(barrier, number)) for number in range(8)]
         for thread in threads:

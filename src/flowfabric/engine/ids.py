@@ -10,7 +10,7 @@ from typing import Final
 from flowfabric.contracts.ids import ExecutionId, flow_partition, lane_partition, parse_uuid
 from flowfabric.contracts.partitions import FLOW_PARTITIONS
 from flowfabric.contracts.suspensions import FreshWaitpoint
-from flowfabric.util import platform
+from flowfabric.util.forks import after_fork, notice_fork
 
 STICKY_IDS: Final = 32
 STICKY_S: Final = 0.05
@@ -32,11 +32,12 @@ _unused: list[str] = []
 """A pool of pre-generated random UUIDs. Generating many at once costs little more than generating one."""
 
 # Empty the pool in a forked child, which would otherwise hand out the same ids as its parent.
-platform.register_at_fork(after_in_child=_unused.clear)
+after_fork(_unused.clear)
 
 
 def new_uuid4() -> str:
     """Return a new random UUID. This function is thread-safe."""
+    notice_fork()
     while True:
         try:
             return _unused.pop()

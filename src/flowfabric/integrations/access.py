@@ -22,6 +22,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.dependencies import app_dependencies
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of
+from flowfabric.util.forks import after_fork, notice_fork
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -84,6 +85,7 @@ class AppAccess:
         Raises:
             RuntimeError: the caller blocks the only loop that has the store, as in an async ``on_start``.
         """
+        notice_fork()
         blocked, owner = _blocked_loop(), self._engines.owner()
         # Two of the program's loops that each have an engine could end up waiting for each other.
         if blocked is not None and not (self.is_private or self._engines.is_kept_open()):
@@ -130,8 +132,8 @@ class AppAccess:
             platform.register_at_fork(
                 before=self._close_for_fork,
                 after_in_parent=lambda: self._calls_ended.release(),  # noqa: PLW0108 - a child has another
-                after_in_child=self._forget_calls,
             )
+            after_fork(self._forget_calls)
 
     @property
     def is_simulated(self) -> bool:
@@ -174,6 +176,7 @@ class AppAccess:
         return sync.Run(self._loop.portal, run)
 
     def _close_for_fork(self) -> None:
+        notice_fork()
         self._calls_ended.acquire()
         if scheme_of(self.app.url) == "sqlite" and not self.is_private:
             self._calls_ended.wait_for(lambda: not self._calls, FORK_WAIT_S)

@@ -1,7 +1,10 @@
-"""Fork hooks, which reset a child's signal handlers and close FlowFabric's descriptors in it.
+"""Fork hooks, which reset a child's state and signal handlers, and close FlowFabric's descriptors in it.
 
 ``multiprocessing`` forks without running a new program, so close-on-exec does not help. A child would report
 its own signals to the parent's event loop, and keep the parent's ports and connections open.
+
+uWSGI forks without running Python's hooks. Code whose state a hook resets therefore calls ``notice_fork``
+before it uses that state.
 """
 
 from __future__ import annotations
@@ -15,12 +18,36 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.util import platform
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 _descriptors: Final[dict[int, tuple[int, int]]] = {}
 """The device and inode of each descriptor that children lose. Entries of closed descriptors stay behind."""
 _workers: Final[set[object]] = set()
 _forking: Final = threading.local()
+_resets: Final[list[Callable[[], object]]] = []
+_process = os.getpid()
+"""The process that the state belongs to."""
+_resetting: Final[dict[int, threading.Lock]] = {}
+"""A lock for each process id, because a thread of the parent may have held the parent's."""
+
+
+def after_fork(reset: Callable[[], object]) -> None:
+    """Call a function once in each forked process, in any thread. It must not call ``notice_fork``."""
+    notice_fork()
+    _resets.append(reset)
+
+
+def notice_fork() -> None:
+    """Reset the inherited state if this process was forked, unless that has been done."""
+    global _process  # noqa: PLW0603 - a fact about the whole process
+    if (process := os.getpid()) == _process:
+        return
+    with _resetting.setdefault(process, threading.Lock()):
+        if process != _process:
+            _close_descriptors()
+            for reset in _resets:
+                reset()
+            _process = process
 
 
 def close_in_children(descriptor: int) -> None:
@@ -28,6 +55,7 @@ def close_in_children(descriptor: int) -> None:
 
     Nothing has to be undone when it is closed: a number that has been reused is recognised by its inode.
     """
+    notice_fork()
     with suppress(OSError):  # The peer may have closed the connection already.
         status = os.fstat(descriptor)
         if status.st_ino:  # Some systems give sockets no inode.
@@ -66,17 +94,21 @@ def _in_child() -> None:
             for number, default in platform.STOP_SIGNALS.items():
                 if callable(signal.getsignal(number)):
                     signal.signal(number, default)
-        while _descriptors:
-            descriptor, identity = _descriptors.popitem()
-            with suppress(OSError):
-                status = os.fstat(descriptor)
-                if (status.st_dev, status.st_ino) == identity:
-                    # The number stays in use, because the object that owns it may still close it.
-                    null = os.open(os.devnull, os.O_RDWR)
-                    os.dup2(null, descriptor, inheritable=False)
-                    os.close(null)
+        notice_fork()
     finally:
         _unblock_signals()
+
+
+def _close_descriptors() -> None:
+    while _descriptors:
+        descriptor, identity = _descriptors.popitem()
+        with suppress(OSError):
+            status = os.fstat(descriptor)
+            if (status.st_dev, status.st_ino) == identity:
+                # The number stays in use, because the object that owns it may still close it.
+                null = os.open(os.devnull, os.O_RDWR)
+                os.dup2(null, descriptor, inheritable=False)
+                os.close(null)
 
 
 platform.register_at_fork(before=_before_fork, after_in_parent=_unblock_signals, after_in_child=_in_child)

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
-from flowfabric.util import platform
+from flowfabric.util.forks import after_fork, notice_fork
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -79,6 +79,7 @@ class ThreadPool:
         Raises:
             RuntimeError: the pool is closed, or the system allows no more threads. Nothing was queued.
         """
+        notice_fork()
         future: Future[R] = Future()
         with self._changed:
             if self._is_closed:
@@ -103,6 +104,7 @@ class ThreadPool:
 
     def close(self, *, waits: bool, cancels: bool) -> None:
         """Refuse further calls and end the idle threads. Optionally cancel queued calls, and wait for all."""
+        notice_fork()
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -154,9 +156,9 @@ class ThreadPool:
         return True
 
 
-def _after_fork() -> None:
-    for pool in _pools:
+def _reset_all() -> None:
+    for pool in list(_pools):
         pool.reset()
 
 
-platform.register_at_fork(after_in_child=_after_fork)
+after_fork(_reset_all)

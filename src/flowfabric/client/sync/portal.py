@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, S
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
 from flowfabric.reruns.calls import engine_code
-from flowfabric.util import platform
+from flowfabric.util.forks import after_fork, notice_fork
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
@@ -44,17 +44,22 @@ class Portal:
 
     Attributes:
         is_inherited: whether the portal was open when this process was forked, and its app is yet to restart.
-        start_lock: a lock for ``before_call``, which a forked process gets anew.
     """
 
     def __init__(self, before_call: Callable[[], None] = lambda: None) -> None:
         self._before_call = before_call
         self._is_kept_open = self.is_inherited = False
-        self._lock, self.start_lock = threading.RLock(), threading.RLock()
+        self._lock, self._start_lock = threading.RLock(), threading.RLock()
         self._users = 0
         self._thread: threading.Thread | None = None
         self._owner: OwnerLoop | None = None
         _portals.add(self)
+
+    @property
+    def start_lock(self) -> threading.RLock:
+        """A lock for ``before_call``, which a forked process gets anew."""
+        notice_fork()
+        return self._start_lock
 
     @property
     def is_open(self) -> bool:
@@ -78,6 +83,7 @@ class Portal:
 
     def keep_open(self) -> None:
         """Run the event loop until the process ends, without counting as a user."""
+        notice_fork()
         with self._lock:
             if not self._is_kept_open:
                 self.open()
@@ -85,6 +91,7 @@ class Portal:
 
     def open(self) -> OwnerLoop:
         """Start the event loop, or increase its use count if it is already running, and return it."""
+        notice_fork()
         with self._lock:
             self._users += 1
             if self._thread is None:
@@ -123,10 +130,10 @@ class Portal:
             loop.call_soon(begin)
             loop.run_forever()
 
-    def after_fork(self) -> None:
+    def reset(self) -> None:
         """Reset the portal in a forked process, which lacks the loop's thread."""
         self.is_inherited = self.is_open
-        self._lock, self.start_lock = threading.RLock(), threading.RLock()
+        self._lock, self._start_lock = threading.RLock(), threading.RLock()
         self._users, self._thread, self._owner = 0, None, None
         self._is_kept_open = False
 
@@ -165,12 +172,14 @@ class Portal:
 
     def require_outside(self) -> None:
         """Raise ``RuntimeError`` if called from the loop's own thread."""
+        notice_fork()
         if self._owner is not None and self._owner.loop is running_loop():
             monkey = sys.modules.get("gevent.monkey")
             raise RuntimeError(GEVENT if monkey and monkey.is_module_patched("threading") else INSIDE)
 
     def tell(self, callback: Callable[[], object]) -> None:
         """Schedule a callback in the loop without waiting for it. Do nothing if the loop has stopped."""
+        notice_fork()
         if self._thread is not None and self._owner is not None:
             self._owner.loop.call_soon_threadsafe(callback)
 
@@ -178,12 +187,12 @@ class Portal:
 _portals: weakref.WeakSet[Portal] = weakref.WeakSet()
 
 
-def _after_fork() -> None:
+def _reset_all() -> None:
     for portal in list(_portals):
-        portal.after_fork()
+        portal.reset()
 
 
-platform.register_at_fork(after_in_child=_after_fork)
+after_fork(_reset_all)
 
 
 class Twin(Generic[T]):

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import is_safe_to_share
 from flowfabric.util import platform
-from flowfabric.util.forks import close_in_children
+from flowfabric.util.forks import after_fork, close_in_children, notice_fork
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Driver
@@ -40,6 +40,7 @@ class FileLock:
     """
 
     def __init__(self, path: str, driver: Driver) -> None:
+        notice_fork()
         self._driver = driver.name
         self._descriptor = _open_lock_file(path)
         close_in_children(self._descriptor)
@@ -66,7 +67,7 @@ class FileLock:
             if self._file in _open_at_fork:
                 raise errors.StoreUnusable(
                     f"{path} was open when this process was forked, so opening it here would corrupt it. "
-                    "Start FlowFabric after the fork, or use the 'spawn' start method."
+                    "Start FlowFabric after the fork, or use the 'spawn' start method or uWSGI's lazy-apps."
                 )
             others = _users[self._file].keys() - {self._driver}
             if others:
@@ -119,13 +120,13 @@ def is_any_held() -> bool:
     return bool(_users)
 
 
-def _after_fork() -> None:
+def _note_open_files() -> None:
     global _users_lock  # noqa: PLW0603 - a thread of the parent may have held it
     _users_lock = threading.RLock()
     _open_at_fork.update(_users)
 
 
-platform.register_at_fork(after_in_child=_after_fork)
+after_fork(_note_open_files)
 
 
 def _open_lock_file(path: str) -> int:
