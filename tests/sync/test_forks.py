@@ -81,3 +81,14 @@ def test_calls_wait_while_the_app_restarts_after_a_fork(how: str, caller: str, t
 def test_every_thread_is_told_that_the_file_was_open_at_the_fork(how: str, tmp_path: Path) -> None:
     told = after_fork(f"sqlite:///{tmp_path}/work.db", how, "submit", program=THREADED)
     assert [OPEN_AT_FORK in line for line in told] == [True] * 16
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
+def test_uwsgis_workers_can_use_the_file_to_which_its_master_has_sent_a_celery_message(
+    tmp_path: Path,
+) -> None:
+    url = f"sqlite:///{tmp_path}/work.db"
+    assert after_fork(url, "uwsgi", "celery", program=THREADED) == ["sent"] * 16
+    with FlowFabric(url) as ff:
+        assert [ff.runs(kind=kind).count() for kind in ("parent", "child", "prepare")] == [2, 16, 4]

@@ -7,11 +7,15 @@ import os
 import sys
 import threading
 import time
+from types import SimpleNamespace
 
 url, how, caller = sys.argv[1:]
 if how != "hooks":
     # As under uWSGI. A fork through libc could copy the interpreter's lock while the app's thread wants it.
     os.register_at_fork = lambda **_: None
+if how == "uwsgi":
+    master = os.getpid()
+    sys.modules["uwsgi"] = SimpleNamespace(masterpid=lambda: master, worker_id=lambda: os.getpid() != master)
 
 from flowfabric.errors import FlowFabricError  # noqa: E402
 from flowfabric.sync import FlowFabric  # noqa: E402
@@ -58,6 +62,7 @@ else:
 first_request("parent")
 
 for _ in range(2):
+    assert how != "uwsgi" or not any(thread.name == "flowfabric loop" for thread in threading.enumerate())
     if not (child := os.fork()):
         barrier = threading.Barrier(8)
         threads = [threading.Thread(target=handle_request, args=(barrier, number)) for number in range(8)]

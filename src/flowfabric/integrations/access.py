@@ -22,7 +22,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.dependencies import app_dependencies
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of
-from flowfabric.util.forks import after_fork, notice_fork
+from flowfabric.util.forks import after_fork, is_uwsgi_master, notice_fork
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -104,6 +104,9 @@ class AppAccess:
             with self._calls_ended:
                 self._calls -= 1
                 self._calls_ended.notify_all()
+                if self._closes_for_forks and is_uwsgi_master() and not (self._calls or self.is_private):
+                    with suppress(RuntimeError):  # The caller is the app's own event loop.
+                        self.close()
 
     def blocked_store_loop(self) -> AbstractEventLoop | None:
         """Return the event loop that the caller blocks, if it has a private store."""
@@ -126,7 +129,11 @@ class AppAccess:
         self._loop.stop_keeping()
 
     def close_for_forks(self) -> None:
-        """From now on, close a SQLite store before each fork, because a child could not use it otherwise."""
+        """From now on, close a SQLite store before each fork, because a child could not use it otherwise.
+
+        uWSGI's master closes any store after each call. It does not announce its forks, and a child hangs if
+        the app's thread held the interpreter's lock at that moment.
+        """
         if not self._closes_for_forks:
             self._closes_for_forks = True
             platform.register_at_fork(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
@@ -48,6 +49,13 @@ def notice_fork() -> None:
             for reset in _resets:
                 reset()
             _process = process
+
+
+def is_uwsgi_master() -> bool:
+    """Return whether this is the process that uWSGI forks, at any time and without a hook before."""
+    uwsgi = sys.modules.get("uwsgi")
+    # Without the option `master`, the process that loads the app forks, and then becomes the first worker.
+    return uwsgi is not None and not uwsgi.worker_id() and uwsgi.masterpid() in (0, os.getpid())
 
 
 def close_in_children(descriptor: int) -> None:
