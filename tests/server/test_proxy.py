@@ -108,9 +108,44 @@ async def test_a_user_without_an_exact_entry_gets_403(client, name, groups):
     assert await caller(client, signed_in(name, groups)) == 403
 
 
+@pytest.mark.central
+@pytest.mark.parametrize(("entry", "name"), [("bob", "Bob"), ("Bob", "bob"), ("zoë", "ZOË")])
+async def test_a_name_that_differs_from_an_entry_in_case_gets_no_groups_rights(engine, entry, name):
+    async with client_for(engine, users=(GroupEntry("staff", (Role.ADMIN,)), UserEntry(entry))) as client:
+        response = await client.post(PAUSE[0], json=PAUSE[1], headers=signed_in(name, "staff"))
+        page = await client.get("/ui/", headers=signed_in(name, "staff"))
+    for answer in (response, page):
+        assert answer.status_code == 403
+        assert f"differs only in case from the [[user]] entry '{entry}'" in html.unescape(answer.text)
+        assert "The proxy sent these groups: 'staff'." in html.unescape(answer.text)
+    assert await actions(engine) == []
+
+
+async def test_entries_that_differ_in_case_each_apply_to_their_own_name(engine):
+    async with client_for(engine, users=(UserEntry("Bob", (Role.ADMIN,)), UserEntry("bob"))) as client:
+        assert await caller(client, signed_in("bob")) == ("bob", ["read"], None)
+        assert await caller(client, signed_in("Bob")) == ("Bob", ["admin"], None)
+
+
+@pytest.mark.parametrize(
+    ("groups", "words"),
+    [
+        (b"", "The proxy sent no groups."),
+        (b"staff, Finance,,", "these groups: 'Finance', 'staff'."),
+        (b"finance|staff", "these groups: 'finance|staff'."),
+        (b"b\xfcro", r"these groups: 'b\udcfcro'."),
+        (b",".join(b"%03d" % number for number in range(130)), "'099' and 30 more."),
+    ],
+)
+async def test_a_refused_user_is_shown_the_groups_that_arrived(client, groups, words):
+    response = await client.get("/v1/server", headers={**signed_in("eve"), GROUPS: groups})
+    assert words in response.json()["message"]
+
+
 async def test_groups_count_only_if_their_header_is_named(engine):
     async with client_for(engine, proxy=SignInProxy(user_header=USER, secret=SECRET)) as client:
-        assert await caller(client, signed_in("eve", "finance")) == 403
+        response = await client.get("/v1/server", headers=signed_in("eve", "finance"))
+    assert (response.status_code, "FF_GROUPS_HEADER is not set" in response.text) == (403, True)
 
 
 @pytest.mark.central

@@ -168,6 +168,7 @@ class Tokens:
     def __init__(self, entries: Iterable[TokenEntry], users: Iterable[UserEntry | GroupEntry] = ()) -> None:
         self._entries: dict[bytes, TokenEntry] = {}
         self._users: tuple[UserEntry | GroupEntry, ...] = ()
+        self._spellings: dict[str, str] = {}
         self._replaced = asyncio.Event()
         self.replace(entries, users)
 
@@ -187,6 +188,9 @@ class Tokens:
         if (replacement, by_precedence) == (self._entries, self._users):
             return False
         self._entries, self._users = replacement, by_precedence
+        self._spellings = {
+            entry.name.casefold(): entry.name for entry in by_precedence if isinstance(entry, UserEntry)
+        }
         self._replaced.set()
         self._replaced = asyncio.Event()
         return True
@@ -215,11 +219,21 @@ class Tokens:
         return None if entry is None else entry.principal
 
     def principal_of_user(self, user: User) -> Principal | None:
-        """Return a user's rights: those of their own entry, or else of the first of their groups, or None."""
+        """Return a user's rights: those of their own entry, or else of the first of their groups, or None.
+
+        A name that differs from an entry only in case gets none. It may be another person's, or that of the
+        user whom the entry is meant to restrict.
+        """
         for entry in self._users:
             if entry.name in (user.groups if isinstance(entry, GroupEntry) else (user.name,)):
+                if isinstance(entry, GroupEntry) and self.listed_spelling(user.name) is not None:
+                    return None
                 return Principal(user.name, entry.namespace, frozenset(entry.roles), is_user=True)
         return None
+
+    def listed_spelling(self, name: str) -> str | None:
+        """Return the name of a ``[[user]]`` entry that equals ``name`` if case is ignored, or None."""
+        return self._spellings.get(name.casefold())
 
     def holds(self, grant: Grant | None) -> bool:
         """Return whether the access that ``grant`` gave to a request is still valid.

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 SECRET_HEADER: Final = b"x-flowfabric-proxy-secret"
 SECRET_CHARS_MIN: Final = 32
+GROUPS_SHOWN_MAX: Final = 100
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9_-]+")
 _CREDENTIAL_HEADERS: Final = frozenset({SECRET_HEADER, b"authorization", b"cookie"})
 """The headers that must not be read as names, because names are logged."""
@@ -81,6 +82,15 @@ class SignInProxy:
             raise refused(400, f"invalid headers: {self._user_header.decode()} must be {rule}")
         groups = sent.get(self._groups_header, b"").split(b",")
         return User(name, frozenset(_text(group.strip(b" \t")) for group in groups))
+
+    def describe_groups(self, user: User) -> str:
+        """Return a sentence that lists the groups which arrived for a user, for a refusal."""
+        if not self.has_groups:
+            return "No groups were read, because FF_GROUPS_HEADER is not set."
+        if not (groups := sorted(user.groups - {""})):
+            return "The proxy sent no groups."
+        more = f" and {len(groups) - GROUPS_SHOWN_MAX} more" if len(groups) > GROUPS_SHOWN_MAX else ""
+        return f"The proxy sent these groups: {', '.join(map(repr, groups[:GROUPS_SHOWN_MAX]))}{more}."
 
 
 def _text(value: bytes) -> str:

@@ -151,9 +151,14 @@ class Service:
             return None
         self.site.require_named_origin(scope, dict(scope["headers"]))
         if (principal := self.tokens.principal_of_user(user)) is None:
+            advice = "Ask its administrator for a [[user]] or [[group]] entry in the tokens file."
+            if (listed := self.tokens.listed_spelling(user.name)) is not None:
+                advice = (
+                    f"The name differs only in case from the [[user]] entry {listed!r}. "
+                    "Ask the administrator to write it in the tokens file as the proxy sends it."
+                )
             raise Unauthorized(
-                f"The user {user.name!r} has no access to this server. "
-                "Ask its administrator for a [[user]] or [[group]] entry in the tokens file."
+                f"The user {user.name!r} has no access to this server. {advice} {proxy.describe_groups(user)}"
             )
         return SignedInUser(user, principal)
 
