@@ -18,7 +18,7 @@ PostgreSQL, ``postgresql://user@host/database``:
 Valkey, ``valkey://user:password@host:6379/0``, and Redis, with ``redis`` for ``valkey`` in each scheme:
 
 - ``valkeys://`` uses TLS. ``?ca_file=`` sets a private certificate authority, and
-  ``?cert_file=&key_file=`` a client certificate.
+  ``?cert_file=&key_file=`` a client certificate. redis-py's names for them work too.
 - ``?prefix=name`` separates stores that share a database.
 - ``?durability=D1`` accepts a server without ``appendfsync always`` for a new store.
 - ``?replicas=1`` waits for a replica after every commit.
@@ -69,6 +69,8 @@ VALKEY_OPTIONS: Final = (
     "ca_file", "cert_file", "durability", "key_file", "password_file", "prefix", "replicas", "seeds",
     "shards", "socket", "timeout_ms",
 )  # fmt: skip
+_REDIS_PY_OPTIONS: Final = {"ssl_ca_certs": "ca_file", "ssl_certfile": "cert_file", "ssl_keyfile": "key_file"}
+"""redis-py's names for FlowFabric's URL options. The URLs of Celery's result backends have these names."""
 SENTINEL_OPTIONS: Final = ("primary", "sentinel_password", "sentinel_username")
 DURABILITY_LEVELS: Final = ("D0", "D1", "D2")
 
@@ -359,9 +361,7 @@ def _postgres_store(url: str, password: PasswordFunction | None, *, upgrade: boo
         if options["pgbouncer"] not in ("true", "false"):
             raise _invalid_url(url, "pgbouncer must be true or false")
         options["pgbouncer"] = "on" if options["pgbouncer"] == "true" else "off"
-    for alias, option in _PRISMA_OPTIONS.items():
-        if alias in options and options.setdefault(option, options[alias]) != options[alias]:
-            raise _invalid_url(url, f"{alias} and {option} mean the same, and must not differ")
+    _apply_aliases(url, options, _PRISMA_OPTIONS)
     schema = options.get("schema", "flowfabric")
     if not _SCHEMA.fullmatch(schema):
         raise _invalid_url(
@@ -395,7 +395,9 @@ def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool)
     has_tls = parts.scheme.startswith(f"{product}s")
     has_sentinels = parts.scheme.endswith("+sentinel")
     known = sorted(VALKEY_OPTIONS + SENTINEL_OPTIONS) if has_sentinels else VALKEY_OPTIONS
-    options, database = _options(url, parts.query, known), parts.path.removeprefix("/") or "0"
+    options = _options(url, parts.query, known, ["ssl_cert_reqs", *_REDIS_PY_OPTIONS])
+    _apply_aliases(url, options, _REDIS_PY_OPTIONS)
+    database = parts.path.removeprefix("/") or "0"
     if "," in parts.netloc.rpartition("@")[2]:
         raise _invalid_url(url, "name one host, and the others with ?seeds=host:port,other:port")
     if has_sentinels and (not options.get("primary") or "socket" in options):
@@ -406,8 +408,14 @@ def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool)
         raise _invalid_url(
             url, f"this system has no Unix sockets; name a host, as in {product}://127.0.0.1:6379"
         )
-    if not has_tls and options.keys() & {"ca_file", "cert_file", "key_file"}:
-        raise _invalid_url(url, f"ca_file, cert_file and key_file need TLS: begin the URL with {product}s")
+    if not has_tls and options.keys() & {"ca_file", "cert_file", "key_file", "ssl_cert_reqs"}:
+        raise _invalid_url(url, f"the options for certificates need TLS: begin the URL with {product}s")
+    if options.get("ssl_cert_reqs", "required") not in ("required", "CERT_REQUIRED"):
+        raise _invalid_url(
+            url,
+            "ssl_cert_reqs must be required, because the server's certificate is always verified; "
+            "name a private authority's with ssl_ca_certs",
+        )
     if not _PREFIX.fullmatch(options.get("prefix", "ff")):
         raise _invalid_url(url, "prefix must be 1 to 48 lowercase letters, digits and underscores")
     if not (database.isascii() and database.isdigit()):
@@ -512,6 +520,12 @@ def _options(
     if options.get("durability") not in (None, *DURABILITY_LEVELS):
         raise _invalid_url(url, f"durability must be one of {', '.join(DURABILITY_LEVELS)}")
     return options
+
+
+def _apply_aliases(url: str, options: dict[str, str], aliases: dict[str, str]) -> None:
+    for alias, option in aliases.items():
+        if alias in options and options.setdefault(option, options[alias]) != options[alias]:
+            raise _invalid_url(url, f"{alias} and {option} mean the same, and must not differ")
 
 
 def _seeds(url: str, text: str | None) -> Iterator[tuple[str, int]]:

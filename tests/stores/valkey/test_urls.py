@@ -29,6 +29,13 @@ def settings_of(url: str) -> Settings:
             "valkeys://host?cert_file=/etc/own.pem&key_file=/etc/own.key",
             Settings(host="host", tls=True, cert_file="/etc/own.pem", key_file="/etc/own.key"),
         ),
+        ("valkeys://host?ssl_cert_reqs=CERT_REQUIRED", Settings(host="host", tls=True)),
+        (
+            "rediss://host?ssl_cert_reqs=required&ssl_ca_certs=%2Fca.pem&ssl_certfile=a.pem&ssl_keyfile=a.key",
+            Settings(
+                product="redis", host="host", tls=True, ca_file="/ca.pem", cert_file="a.pem", key_file="a.key"
+            ),
+        ),
         ("valkey://ann:p%40ss@host", Settings(host="host", username="ann", password="p@ss")),
         ("valkey://:secret@host", Settings(host="host", password="secret")),
         (
@@ -85,6 +92,13 @@ def test_a_url_chooses_server_database_and_options(url: str, settings: Settings)
         ("valkey://host?ca_file=/etc/ca.pem", "need TLS"),
         ("valkey://host?prefix=a&prefix=b", "prefix is given twice"),
         ("redis://host?ca_file=/etc/ca.pem", "begin the URL with rediss"),
+        ("redis://host?ssl_ca_certs=/etc/ca.pem", "need TLS: begin the URL with rediss"),
+        ("redis://host?ssl_cert_reqs=required", "need TLS: begin the URL with rediss"),
+        ("rediss://host?ssl_ca_certs=a.pem&ca_file=b.pem", "ssl_ca_certs and ca_file mean the same"),
+        *(
+            (f"rediss://host?ssl_cert_reqs={value}", "ssl_cert_reqs must be required.*ssl_ca_certs")
+            for value in ("none", "CERT_NONE", "optional", "CERT_OPTIONAL", "")
+        ),
         ("valkey://host:99999", "the port must be a number"),
     ],
 )
