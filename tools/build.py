@@ -303,6 +303,7 @@ def render_configuration() -> str:
         "A flag overrides a variable, and a variable overrides the file named by `--config` or `FF_CONFIG`.",
         "The file is TOML, and its top-level keys are the names in the column *in the file*.",
         "Servers and workers may share one file; an unknown key is an error.",
+        "So is a control character in a value: write a Windows path with `/`, or between single quotes.",
         "An empty variable counts as unset.",
         f"These must not be empty: {', '.join(f'`{name}`' for name in sorted(MUST_NOT_BE_EMPTY))}.",
         "",

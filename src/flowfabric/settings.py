@@ -19,6 +19,7 @@ import msgspec
 from flowfabric.contracts.durations import GROUPED_NUMBER, parse_duration_ms
 from flowfabric.errors import InvalidInput
 from flowfabric.util import constants
+from flowfabric.util.control_characters import refuse_control_characters
 from flowfabric.util.spelling import similar_names
 
 if TYPE_CHECKING:
@@ -762,6 +763,7 @@ def _value_of(
         if text is None:
             continue
         if text.strip() or setting.may_be_empty:
+            refuse_control_characters(text.strip(), source)
             try:
                 return setting.read(text.strip())
             except ValueError as error:

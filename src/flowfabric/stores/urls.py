@@ -41,6 +41,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of, scheme_only, split_url, unknown_option
+from flowfabric.util.control_characters import refuse_control_characters
 from flowfabric.util.extras import install_advice
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ def store_for(url: str, *, upgrade: bool = True, password: PasswordFunction | No
         InvalidInput: the URL is not a valid store URL, or has an unknown option.
         StoreUnusable: the store's driver is not installed.
     """
+    refuse_control_characters(url, "url")
     upgrade = upgrade and not _readers
     scheme, (_, separator, rest) = scheme_of(url), url.partition("://")
     if url.startswith("jdbc:"):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from flowfabric.errors import InvalidInput
+from flowfabric.util.control_characters import BACKSLASH_ADVICE, refuse_control_characters
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -77,6 +78,7 @@ def read_toml(path: str | Path) -> dict[str, Any]:
 
     Raises:
         InvalidInput: the file is unreadable, empty, too large, or not valid TOML. The message names the line.
+            A value with a control character is refused too.
     """
     text = _toml_text(path)
     if _DEEP_KEY.search(text):
@@ -84,13 +86,23 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     if not text.strip():
         raise wrong_file(path, "is empty, perhaps because of a full disk or a failed template")
     try:
-        return tomllib.loads(text)
+        document = tomllib.loads(text)
     except RecursionError:
         raise wrong_file(path, _TOO_DEEP) from None
     except ValueError as error:
         # Besides syntax errors, the parser raises ValueError for a number with thousands of digits.
-        advice = ". Write a path with / in place of \\" if _BACKSLASH_ERROR.match(str(error)) else ""
+        advice = f". {BACKSLASH_ADVICE}" if _BACKSLASH_ERROR.match(str(error)) else ""
         raise wrong_file(path, f"is not valid TOML: {error}{advice}") from error
+    values = list(document.items())
+    while values:
+        key, value = values.pop()
+        if isinstance(value, str):
+            refuse_control_characters(value, f"{path}: {key}")
+        elif isinstance(value, dict):
+            values += value.items()
+        elif isinstance(value, list):
+            values += ((key, item) for item in value)
+    return document
 
 
 def line_of_table(path: str | Path, name: str, number: int) -> str:
