@@ -116,3 +116,37 @@ def test_a_failing_store_says_which_lines_are_in_doubt(shell, monkeypatch):
     code, printed = shell.run("submit", "restock", "--many", "-")
     assert (code, len(printed.split())) == (3, 2)
     assert "lines 3 to 4 may have been submitted, and later lines were not" in shell.err
+
+
+@pytest.mark.parametrize("text", ['[\n  {"a": 1},\n  {"a": 2}\n]\n', '\n[{"a": 1},\n {"a": 2}]'])
+def test_an_array_over_several_lines_is_named_as_the_cause(tmp_path, text):
+    (tmp_path / "many").write_text(text)
+    with pytest.raises(UsageError, match=r"seems to be one JSON array.*jq -c '\.\[\]'"):
+        read(tmp_path / "many")
+
+
+@pytest.mark.parametrize("text", ["[1]\n[2,\n", '{\n"a": 1}'])
+def test_no_array_is_blamed_for_another_broken_line(tmp_path, text):
+    (tmp_path / "many").write_text(text)
+    with pytest.raises(UsageError, match=r"^(?!.*one JSON array).*Each line must be one whole JSON value"):
+        read(tmp_path / "many")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "code", "runs", "note"),
+    [
+        ("", 0, 0, "items.json is empty"),
+        ("\n \n", 0, 0, "items.json is empty, or has only blank lines"),
+        ("[1, 2]\n", 0, 1, "items.json has only one line"),
+        (json.dumps([1] * PAYLOAD_BYTES_MAX), 1, 0, "items.json has only one line"),
+        ("[1, 2]\n[3]\n", 0, 2, None),
+        ('{"a": 1}\n', 0, 1, None),
+    ],
+    ids=["empty", "blank", "array", "large array", "arrays", "object"],
+)
+def test_an_empty_file_and_an_array_on_one_line_get_a_note(shell, text, code, runs, note):
+    Path("items.json").write_text(text)
+    exit_code, printed = shell.run("submit", "restock", "--many", "items.json")
+    assert (exit_code, len(printed.split())) == (code, runs)
+    assert note in shell.err if note else "items.json" not in shell.err

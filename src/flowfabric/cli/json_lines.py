@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 BATCH_LINES: Final = 500
 BATCH_BYTES: Final = 4 * 1024 * 1024
+_SPLIT_ARRAY: Final = "put each item on a line of its own, as `jq -c '.[]'` does"
 
 
 class Line(NamedTuple):
@@ -54,6 +55,18 @@ class JsonLines(NamedTuple):
         if batch:
             yield batch
 
+    def note(self) -> str | None:
+        """Return a note on a valid file that may not be what its user meant, or None."""
+        if not self.total:
+            return f"there is nothing to submit: {self.source} is empty, or has only blank lines"
+        # A line that is too large has no data, and is probably an array too.
+        if self.total == 1 and (next(self.batches())[0].data or b"[").startswith(b"["):
+            return (
+                f"{self.source} has only one line, which is the input of one run; "
+                f"for a run per item of an array, {_SPLIT_ARRAY}"
+            )
+        return None
+
 
 @contextmanager
 def json_lines(path: str) -> Iterator[JsonLines]:
@@ -74,10 +87,10 @@ def json_lines(path: str) -> Iterator[JsonLines]:
                 elif not data:
                     continue
                 elif (fault := json_error(data)) is not None:
-                    raise UsageError(
-                        f"{source}, line {number} {fault[1]}. "
-                        "Each line must be one whole JSON value. Nothing was submitted."
-                    )
+                    advice = "Each line must be one whole JSON value"
+                    if not total and data.startswith(b"[") and not data.endswith(b"]"):
+                        advice = f"The file seems to be one JSON array; {_SPLIT_ARRAY}"
+                    raise UsageError(f"{source}, line {number} {fault[1]}. {advice}. Nothing was submitted.")
                 spool.write(b"%d %b\n" % (number, data))
                 total += 1
         except InvalidInput as error:

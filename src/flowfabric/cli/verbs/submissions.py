@@ -86,8 +86,8 @@ async def _submit_one(arguments: Namespace, options: SubmitOptions) -> int:
 
 async def _submit_many(arguments: Namespace, lines: JsonLines, options: SubmitOptions) -> int:
     """Submit the lines in batches. A refused line is named, and does not stop the other lines."""
-    if not lines.total:
-        print_note("there is nothing to submit: all lines are blank")
+    if note := lines.note():
+        print_note(note)
     submitted, refused, awaited = 0, 0, list[str]()
     async with open_engine(arguments, create=True) as engine:
         example = await _creations(engine, arguments, [b"null"], options)
