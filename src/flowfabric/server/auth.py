@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.errors import Unauthorized
+from flowfabric.errors import InvalidInput, Unauthorized
 from flowfabric.util.textfiles import line_of_table, read_toml, wrong_file
 
 if TYPE_CHECKING:
@@ -110,6 +110,13 @@ class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     namespace: str | None = None
     expires_at: int | None = None
     """The expiry time in milliseconds since the epoch, or None if the token never expires."""
+
+    def __post_init__(self) -> None:
+        if not (is_name(self.name) and self.name.strip()):
+            rule = f"a name of 1 to {NAME_CHARS_MAX} printable characters"
+            raise InvalidInput(
+                f"A token needs {rule}, which is recorded with its actions", field="name", rule=rule
+            )
 
     @property
     def principal(self) -> Principal:

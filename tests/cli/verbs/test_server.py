@@ -106,3 +106,11 @@ def test_the_entry_of_a_new_token_is_valid_toml_for_any_name(capsys: pytest.Capt
     [entry] = tomllib.loads(printed.err)["token"]
     assert (entry["name"], entry["roles"], entry["namespace"]) == ('ana "the boss" 🦊', ["read"], "demo")
     assert printed.out.strip() not in printed.err
+
+
+def test_no_token_is_made_with_a_name_that_the_server_would_refuse(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert main(["new-token", "a" * 257, "--role", "read"]) == 2
+    printed = capsys.readouterr()
+    assert (printed.out, "needs a name" in printed.err) == ("", True)

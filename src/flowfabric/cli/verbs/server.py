@@ -67,7 +67,8 @@ def make_token(arguments: Namespace) -> int:
 
     token = new_token()
     namespace = None if arguments.everywhere else arguments.namespace
-    entry = entry_for(token, arguments.name, [Role(role) for role in arguments.roles], namespace)
+    with invalid_as_usage():
+        entry = entry_for(token, arguments.name, [Role(role) for role in arguments.roles], namespace)
     # These JSON values are also valid TOML, provided that no character is escaped as a surrogate pair.
     fields = {name: json.dumps(value, ensure_ascii=False) for name, value in asdict(entry).items() if value}
     print_result(arguments, {"token": token, "entry": entry}, token)
