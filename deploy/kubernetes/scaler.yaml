@@ -11,10 +11,11 @@ spec:
   maxReplicaCount: 8
   pollingInterval: 5
   cooldownPeriod: 300
-  # Workers do not need the server, so keep one while it does not answer.
+  # Workers do not need the server, so keep those that run, and at least one, while it does not answer.
   fallback:
     failureThreshold: 3
     replicas: 1
+    behavior: currentReplicasIfHigher
   triggers:
     - type: metrics-api
       metricType: AverageValue

@@ -85,6 +85,11 @@ def test_pods_have_time_to_stop_and_the_server_finds_its_tokens():
     assert str(settings_of(server)["tokens"]) == f"{server['volumeMounts'][0]['mountPath']}/{file['path']}"
 
 
+def test_an_outage_of_the_server_stops_no_workers():
+    fallback = SPECS["ScaledObject", "flowfabric-worker"]["fallback"]
+    assert (fallback["behavior"], fallback["replicas"]) == ("currentReplicasIfHigher", 1)
+
+
 async def test_the_scaler_reads_the_demand_of_the_workers_lane_from_the_server():
     scaler = SPECS["ScaledObject", "flowfabric-worker"]
     [trigger] = scaler["triggers"]
