@@ -21,7 +21,8 @@ spec:
       metricType: AverageValue
       metadata:
         # KEDA asks from another namespace, so the host name includes this one.
-        url: http://flowfabric-server.flowfabric.svc:9090/v1/view/demand?lane=default
+        # This counts all lanes. For workers with FF_WORKER_LANES, add ?lane=NAME.
+        url: http://flowfabric-server.flowfabric.svc:9090/v1/view/demand
         valueLocation: demand
         targetValue: "16"
         authMode: bearer

@@ -1,4 +1,4 @@
-# The workers of one lane. scaler.yaml sets their number, so there is no "replicas".
+# The workers of all the app's lanes and Celery queues. scaler.yaml sets their number, so there is no "replicas".
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -25,8 +25,7 @@ spec:
             - name: FF_URL
               valueFrom:
                 secretKeyRef: {name: flowfabric, key: url}
-            # The lane and the concurrency are in scaler.yaml too.
-            - {name: FF_WORKER_LANES, value: default}
+            # The concurrency is in scaler.yaml too.
             - {name: FF_WORKER_CONCURRENCY, value: "16"}
             # Scaling down stops busy workers too, so keep this above your longest step.
             - {name: FF_DRAIN_TIMEOUT, value: 30s}

@@ -56,11 +56,12 @@ async def test_executions_are_listed_and_filtered(client: httpx.AsyncClient) -> 
     assert len(first["executions"]) == 1
 
 
-async def test_demand_is_one_number_for_the_lane_that_is_named(client: httpx.AsyncClient) -> None:
+async def test_demand_is_one_number_for_the_lane_that_is_named_or_for_all(client: httpx.AsyncClient) -> None:
     await create(client)
     assert await seen(client, "/v1/view/demand", lane="default") == {"demand": 1}
     assert await seen(client, "/v1/view/demand", lane="def") == {"demand": 0}
-    for query in ("", "?lane=", "?lane=a%1Fb", "?lane=a&lane=b", "?lanes=default"):
+    assert await seen(client, "/v1/view/demand") == {"demand": 1}
+    for query in ("?lane=", "?lane=a%1Fb", "?lane=a&lane=b", "?lanes=default"):
         assert (await client.get(f"/v1/view/demand{query}")).status_code == 400
 
 

@@ -21,19 +21,20 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 
 
 class Demand(Value):
-    """The number of a lane's runs that are running or could start now."""
+    """The number of runs that are running or could start now."""
 
     demand: Amount
 
 
 class ReadDemandArgs(Command[Demand]):
-    """Count the runs of a lane that are running or could start now, whether or not a worker is live.
+    """Count the runs that are running or could start now, whether or not a worker is live.
 
     A paused or disabled lane has only its running runs, and an unknown lane has none. The count stops at
     20,000.
     """
 
-    lane: LaneId
+    lane: LaneId | None = None
+    """The lane whose runs count, or None for all lanes."""
 
 
 class PendingWork(Value):

@@ -85,12 +85,19 @@ def test_pods_have_time_to_stop_and_the_server_finds_its_tokens():
     assert str(settings_of(server)["tokens"]) == f"{server['volumeMounts'][0]['mountPath']}/{file['path']}"
 
 
+def test_workers_serve_the_lanes_and_celery_queues_of_their_app():
+    for name in ("flowfabric-worker", "flowfabric-migration"):
+        [container] = PODS[name]["containers"]
+        assert not settings_of(container)["lanes"]
+        assert "--lanes" not in container["args"]
+
+
 def test_an_outage_of_the_server_stops_no_workers():
     fallback = SPECS["ScaledObject", "flowfabric-worker"]["fallback"]
     assert (fallback["behavior"], fallback["replicas"]) == ("currentReplicasIfHigher", 1)
 
 
-async def test_the_scaler_reads_the_demand_of_the_workers_lane_from_the_server():
+async def test_the_scaler_reads_the_demand_of_all_lanes_from_the_server():
     scaler = SPECS["ScaledObject", "flowfabric-worker"]
     [trigger] = scaler["triggers"]
     worker = settings_of(PODS[scaler["scaleTargetRef"]["name"]]["containers"][0])
@@ -103,10 +110,11 @@ async def test_the_scaler_reads_the_demand_of_the_workers_lane_from_the_server()
     assert SPECS["Service", name]["selector"] == SPECS["Deployment", name]["template"]["metadata"]["labels"]
 
     async with FlowFabric("memory://") as app:
-        await app.submit_many("greet", [None] * 2, lane=worker["lanes"][0])
+        for lane in ("default", "celery", "mail"):
+            await app.submit("greet", lane=lane)
         entry = entry_for("token", "scaler", (Role.READ,), app.namespace)
         service = Service(app.engine, ServerOptions(tokens=(entry,)))
         async with httpx.AsyncClient(transport=httpx.ASGITransport(make_app(service))) as client:
             answer = await client.get(url.geturl(), headers={"Authorization": "Bearer token"})
         service.close()
-    assert answer.json()[trigger["metadata"]["valueLocation"]] == 2
+    assert answer.json()[trigger["metadata"]["valueLocation"]] == 3

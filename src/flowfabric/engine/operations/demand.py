@@ -66,10 +66,10 @@ class IndexReader(Protocol):
 
 @operation(ReadDemandArgs)
 async def read_demand(engine: Context, args: ReadDemandArgs, envelope: Envelope) -> Demand:
-    """Count one lane's demand in the caller's namespace, or in all."""
+    """Count the demand of one lane or all lanes, in the caller's namespace or in all."""
     reader = _LaneReader(engine, envelope.namespace, args.lane)
     demand = await count_demand(engine.store, reader, await engine.store.now())
-    return Demand(demand=min(demand[args.lane], DEMAND_MAX))
+    return Demand(demand=min(demand.total(), DEMAND_MAX))
 
 
 async def count_demand(store: Store, reader: IndexReader, now: int) -> Counter[str]:
@@ -143,9 +143,9 @@ async def read_pending_work(engine: Context, args: ReadPendingWorkArgs, envelope
 
 
 class _LaneReader:
-    """An ``IndexReader`` for one lane, which reads at most ``DEMAND_MAX`` rows of each scope."""
+    """An ``IndexReader`` for one lane or all, which reads at most ``DEMAND_MAX`` rows of each scope."""
 
-    def __init__(self, engine: Context, namespace: str | None, lane: str) -> None:
+    def __init__(self, engine: Context, namespace: str | None, lane: str | None) -> None:
         self._engine, self._namespace, self._lane = engine, namespace, lane
 
     async def scopes(self, index: str) -> list[str]:

@@ -259,7 +259,11 @@ FLOW: Final = "/v1/view/flows/{flow_id}"
 
 view("/v1/view/executions", ListExecutionSummariesArgs, "List runs, newest first.", with_input=True)
 view("/v1/view/counts", CountStatesArgs, "Count runs by state and lane, with the load of each lane.")
-view("/v1/view/demand", ReadDemandArgs, "Count the runs of a lane that are running or could start now.")
+view(
+    "/v1/view/demand",
+    ReadDemandArgs,
+    "Count the runs that are running or could start now, in one lane or all.",
+)
 view("/v1/view/versions", CountVersionsArgs, "Count unfinished runs by handler and version.")
 view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by reason, most frequent first.")
 view("/v1/view/tallies", ReadTalliesArgs, "Read how many runs completed and failed in each minute.")
