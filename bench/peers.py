@@ -1,6 +1,7 @@
 """``python -m bench.peers``: FlowFabric beside other systems, on the same kind of store and in the same run.
 
 The names of stores stand for plain jobs on that store, and ``celery-POOL`` for Celery's tasks in that pool.
+``celery-memory`` and ``celery-replacement`` compare what a worker and its processes cost in a Django project.
 """
 
 import argparse
@@ -11,6 +12,7 @@ from typing import NamedTuple
 
 from bench import workflows
 from bench.jobs import plain_jobs
+from bench.pools import pool_memory, pool_replacement
 from bench.report import report
 from bench.rig import StoreSetup
 from bench.rounds import Variant, Workload, add_options, compare, first
@@ -27,6 +29,8 @@ class Comparison(NamedTuple):
     """The prefix of each side's module in ``bench.systems``."""
     own: str = "flowfabric"
     """The module of FlowFabric's side."""
+    cost: str | None = None
+    """The name of a cost that is compared instead of the speed. The goals are then ceilings."""
 
 
 POSTGRES, SQLITE, VALKEY = StoreSetup("postgres"), StoreSetup("sqlite"), StoreSetup("valkey")
@@ -41,6 +45,10 @@ COMPARISONS = {
     "celery-prefork": Comparison(PREFORK, VALKEY, 8_000, {"celery": 1, "plain_flowfabric": None}, "tasks."),
     "celery-threads-sqlite": Comparison(THREADS, SQLITE, 8_000, {"plain_flowfabric": None}, "tasks."),
     "celery-prefork-sqlite": Comparison(PREFORK, SQLITE, 8_000, {"plain_flowfabric": None}, "tasks."),
+    "celery-memory": Comparison(pool_memory, VALKEY, 400, {"celery": 0.7}, "tasks.", cost="memory"),
+    "celery-replacement": Comparison(
+        pool_replacement, VALKEY, 400, {"celery": 0.5}, "tasks.", cost="CPU time"
+    ),
     "ten-steps": Comparison(workflows.ten_steps, POSTGRES, 64, {"dbos": 9, "dbos_async": None}),
     "ten-sync-steps": Comparison(
         partial(workflows.ten_steps, kind="ten_sync_steps"), POSTGRES, 64, {"dbos": None}
@@ -74,8 +82,8 @@ def main() -> int:
 
 
 def measure(name: str, options: argparse.Namespace, *, is_alone: bool = False) -> list[Figure]:
-    """Run one comparison, print its table, and return FlowFabric's speed relative to each other side."""
-    workload, store, size, peers, package, module = COMPARISONS[name]
+    """Run one comparison, print its table, and return FlowFabric's speed or cost relative to the others."""
+    workload, store, size, peers, package, module, cost = COMPARISONS[name]
     size = options.count or size
     variants = {"flowfabric": Variant(package + module, size)}
     if options.baseline:
@@ -86,17 +94,18 @@ def measure(name: str, options: argparse.Namespace, *, is_alone: bool = False) -
 
     medians = compare(name, workload, store, variants, rounds=options.rounds, seconds=options.seconds)
     is_rate = next(iter(medians["flowfabric"])).endswith("/s")
-    speeds = {label: first(row) if is_rate else 1 / first(row) for label, row in medians.items()}
-    own = speeds.pop("flowfabric")
+    values = {label: first(row) if is_rate or cost else 1 / first(row) for label, row in medians.items()}
+    own = values.pop("flowfabric")
     return [
         Figure(
-            name=f"{name}, speed against {other}",
-            value=own / speed,
+            name=f"{name}, {cost or 'speed'} against {other}",
+            value=own / value,
             unit="x",
-            floor=peers.get(other),
-            note=f"baseline {speeds['baseline'] / speed:.2f}" if options.baseline and other in peers else "",
+            floor=None if cost else peers.get(other),
+            ceiling=peers.get(other) if cost else None,
+            note=f"baseline {values['baseline'] / value:.2f}" if options.baseline and other in peers else "",
         )
-        for other, speed in speeds.items()
+        for other, value in values.items()
     ]
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import os
 import select
+import signal
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
@@ -22,6 +25,7 @@ from tests.support.ports import free_port
 ROOT = Path(__file__).parents[1]
 PEERS_PYTHON = ROOT / ".bench-venv/bin/python"
 PATIENCE_S = 120
+PR_SET_PDEATHSIG = 1
 METERED = {
     "shared_preload_libraries": "pg_stat_statements",
     "max_connections": "600",
@@ -68,7 +72,7 @@ class StoreSetup(NamedTuple):
 
 
 class Process:
-    """A process of ``bench.systems``."""
+    """A process of a rig. Those of ``bench.systems`` take orders."""
 
     def __init__(self, popen: subprocess.Popen[str]) -> None:
         self._popen = popen
@@ -94,10 +98,11 @@ class Rig:
     ) -> None:
         self._stack = stack
         self.module = module
+        self._source = source or str(ROOT / "src")
         self._environment = os.environ | ({"PYTHONPATH": source} if source else {})
         self._children: list[subprocess.Popen[str]] = []
-        self._marks_file = stack.enter_context(tempfile.NamedTemporaryFile(buffering=0))  # noqa: SIM115
-        self.marks = Marks(self._marks_file)
+        marks_file = stack.enter_context(tempfile.NamedTemporaryFile(buffering=0))  # noqa: SIM115
+        self.marks, self.marks_path = Marks(marks_file), marks_file.name
         self.settings = ""
         """The system's description of its settings."""
         self.orphans_s = 0.0
@@ -111,11 +116,25 @@ class Rig:
     def start_processes(self, count: int, url: str | None = None) -> list[Process]:
         """Start processes of the system on the store, or on another URL, and wait until they take orders."""
         python = sys.executable if self.module.endswith("flowfabric") else str(PEERS_PYTHON)
-        arguments = ("bench.systems", self.module, url or self.url, self._marks_file.name)
+        arguments = ("bench.systems", self.module, url or self.url, self.marks_path)
         processes = [Process(self._spawn(python, *arguments)) for _ in range(count)]
         for process in processes:
             self.settings = process.receive()
         return processes
+
+    def start_command(self, module: str, *arguments: str, path: str, **variables: str) -> Process:
+        """Start a module in the peers' environment, with FlowFabric and the folder ``path`` importable.
+
+        There both sides find the same libraries, also the optional ones. The process has the store as
+        ``FF_URL`` and none of the developer's own settings, and cannot outlive the benchmark.
+        """
+        inherited = {
+            name: text for name, text in os.environ.items() if not name.startswith(("CELERY_", "FF_"))
+        }
+        own = {"PYTHONPATH": os.pathsep.join((self._source, path)), "FF_URL": self.url}
+        end_with_parent = partial(ctypes.CDLL(None).prctl, PR_SET_PDEATHSIG, signal.SIGKILL)
+        options = {"env": inherited | own | variables, "preexec_fn": end_with_parent}
+        return Process(self._spawn(str(PEERS_PYTHON), module, *arguments, **options))
 
     def start_server(self) -> str:
         """Start a FlowFabric server on the store, and return its address."""
@@ -151,14 +170,14 @@ class Rig:
             return f"valkey://{address}/0?durability={options['durability']}"
         return f"postgresql://postgres@{address}/postgres"
 
-    def _spawn(self, python: str, module: str, *arguments: str) -> subprocess.Popen[str]:
+    def _spawn(self, python: str, module: str, *arguments: str, **options: Any) -> subprocess.Popen[str]:
         child = subprocess.Popen(
             [python, "-m", module, *arguments],
             cwd=ROOT,
-            env=self._environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            **{"env": self._environment, **options},
         )
         self._children.append(self._stack.enter_context(child))
         self._stack.callback(self._kill, child)

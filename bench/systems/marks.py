@@ -17,14 +17,14 @@ class Mark(NamedTuple):
     """The time by the machine's monotonic clock, which all processes share."""
 
 
-def mark(name: str, value: float = 0) -> None:
-    """Append a mark to the file that this process's last argument names."""
-    os.write(_file(), _RECORD.pack(name.encode(), value, time.monotonic()))
+def mark(name: str, value: float = 0, path: str | None = None) -> None:
+    """Append a mark to a file, by default the one that this process's last argument names."""
+    os.write(_file(path), _RECORD.pack(name.encode(), value, time.monotonic()))
 
 
 @cache
-def _file() -> int:
-    return os.open(sys.argv[-1], os.O_WRONLY | os.O_APPEND)
+def _file(path: str | None) -> int:
+    return os.open(path or sys.argv[-1], os.O_WRONLY | os.O_APPEND)
 
 
 class Marks:

@@ -7,3 +7,8 @@ from bench.systems import HANDLERS
 
 POOL_SIZES = {"threads": HANDLERS, "prefork": 4}
 """The number of jobs that each worker of every system runs at once, by Celery's name for the pool."""
+
+
+def broker_url(url: str) -> str:
+    """Return Celery's URL for the Valkey server of a store."""
+    return "redis+socket://" + url.partition("socket=")[2].partition("&")[0]

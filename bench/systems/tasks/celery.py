@@ -6,7 +6,7 @@ import sys
 
 from celery.platforms import set_pdeathsig
 
-from bench.systems.tasks import POOL_SIZES
+from bench.systems.tasks import POOL_SIZES, broker_url
 from bench.systems.tasks.app import app, job
 
 
@@ -14,7 +14,7 @@ class System:
     """Celery's worker; acknowledges early, keeps nothing."""
 
     def __init__(self, url):
-        self.url = app.conf.broker_url = "redis+socket://" + url.partition("socket=")[2].partition("&")[0]
+        self.url = app.conf.broker_url = broker_url(url)
 
     async def prepare(self, pool):
         self.pool = pool

@@ -46,6 +46,14 @@ def test_a_goal_against_a_peer_compares_speeds(column, status, monkeypatch):
     assert peers.main() == status
 
 
+@pytest.mark.parametrize(("own_mb", "status"), [(60, 0), (80, 1), (200, 1)])
+def test_a_goal_for_a_cost_is_a_ceiling(own_mb, status, monkeypatch):
+    medians = {"flowfabric": {"PSS MB": own_mb}, "celery": {"PSS MB": 100}}
+    monkeypatch.setattr(peers, "compare", lambda *_arguments, **_options: medians)
+    monkeypatch.setattr("sys.argv", ["peers", "celery-memory"])
+    assert peers.main() == status
+
+
 def test_a_backlog_is_level_if_every_burst_of_removal_clears_it():
     for phase in range(10):
         level = [(added, (added + phase) % 10) for added in range(36)]

@@ -130,6 +130,20 @@ def test_the_processor_time_of_a_worker_includes_its_running_pool() -> None:
 
 @pytest.mark.subprocess
 @pytest.mark.slow
+def test_the_processor_time_of_a_worker_includes_the_processes_that_its_template_has_reaped() -> None:
+    worker = SimpleNamespace(pid=os.getpid())
+    busy = "import time\nwhile time.process_time() < 0.3: pass"
+    command = ["sh", "-c", '"$@"; echo; read line', "sh", sys.executable, "-c", busy]
+    before = processes_s([worker])
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as template:
+        template.stdout.readline()
+        spent = processes_s([worker]) - before
+        template.communicate(b"\n")
+    assert spent > 0.25
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
 def test_the_pool_of_a_killed_process_is_not_taken_for_a_disturbance() -> None:
     with open_rig("tasks.plain_flowfabric", SQLITE) as rig:
         [worker] = rig.start_processes(1)

@@ -1,6 +1,7 @@
 """FlowFabric's side of each comparison, at its smallest size. The workloads check their own work."""
 
 import os
+import sys
 
 import pytest
 
@@ -13,15 +14,19 @@ pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow, pyte
 COMPARISONS = peers.COMPARISONS | scale.COMPARISONS
 SAME_AS_VALKEY = ("postgres", "sqlite", "celery-threads-sqlite", "celery-prefork-sqlite")
 SIZES = {"valkey": 20, "valkey-sync": 20, "celery-threads": 20, "celery-prefork": 20, "waiting-runs": 10}
+SIZES |= {"celery-memory": 100, "celery-replacement": 50}
 
 
 @pytest.mark.parametrize("name", [name for name in COMPARISONS if name not in SAME_AS_VALKEY])
-def test_a_workload_does_its_work_and_leaves_no_process(name) -> None:
+def test_a_workload_does_its_work_and_leaves_no_process(name, monkeypatch, tmp_path) -> None:
     comparison = COMPARISONS[name]
     module = comparison.package + comparison.own if name in peers.COMPARISONS else scale.MODULE
     store = StoreSetup("postgres" if name == "open-transaction" else "valkey")
+    # Worker commands run in the peers' environment. That of the tests has all that they need but pandas.
+    monkeypatch.setattr("bench.rig.PEERS_PYTHON", sys.executable)
+    (tmp_path / "pandas.py").write_text("from numpy import array as Series")
     before = descendants(os.getpid())
-    with open_rig(module, store) as rig:
+    with open_rig(module, store, str(tmp_path)) as rig:
         row = comparison.workload(rig, SIZES.get(name, 1), 0.2)
         started = descendants(os.getpid()) - before
     assert started
