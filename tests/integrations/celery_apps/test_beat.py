@@ -1,5 +1,7 @@
 """Beat entries are schedules with the times that Celery computes."""
 
+import time
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -8,7 +10,7 @@ from celery.beat import BeatLazyFunc, Scheduler, Service
 from celery.schedules import crontab, schedule
 
 from flowfabric import FlowFabric, sync
-from flowfabric.integrations.celery import attach
+from flowfabric.integrations.celery import attach, service
 from flowfabric.testing import simulate
 from tests.support.polling import block_until
 
@@ -111,6 +113,49 @@ def test_a_removed_entry_stops_and_another_apps_goes_on(tmp_path):
     deploy("shop", "ab", ["mail.beat:a", "shop.beat:a", "shop.beat:b"])
     deploy("shop", "b", ["mail.beat:a", "shop.beat:b"])
     deploy("shop", "ab", ["mail.beat:a", "shop.beat:a", "shop.beat:b"])
+
+
+@pytest.fixture
+def deployed(app, tmp_path, monkeypatch):
+    """A function that runs a worker of a release with these entries, which each send their own name."""
+    monkeypatch.setattr(service, "END_S", 0.02)
+
+    @contextmanager
+    def deploy(entries, **options):
+        made = Celery("shop", broker="memory://", set_as_current=False)
+        made.conf.beat_schedule = {name: {"task": name, "schedule": 3_600} for name in entries}
+        with sync.FlowFabric(f"sqlite:///{tmp_path}/work.db") as ff:
+            attach(made, ff, process=False, **options)
+            with ff.worker():
+                yield ff
+
+    return deploy
+
+
+@pytest.mark.parametrize(("entries", "options"), [("a", {"beat": False}), ("", {"beat": False}), ("b", {})])
+def test_a_worker_never_claims_the_run_of_an_entry_that_it_lacks(deployed, entries, options):
+    with deployed("a") as ff:
+        block_until(ff.schedules)
+        with deployed(entries, **options) as other:
+            for _ in range(20):
+                other.schedule("shop.beat:a").trigger()
+            block_until(lambda: ff.runs(kind="shop.beat:a", state="completed").count() == 20)
+        assert ff.runs(kind="a").count() == 20
+
+
+@pytest.mark.parametrize(
+    ("options", "state"), [({"beat": False}, "waiting"), ({"only": []}, "cancelled"), ({}, "cancelled")]
+)
+def test_a_schedule_and_its_run_outlast_their_last_worker_only_beside_beat_false(deployed, options, state):
+    with ExitStack() as first:
+        block_until(first.enter_context(deployed("a")).schedules)
+        with deployed("a" if options else "", **options) as ff:
+            ff.pause_lane("celery")
+            run = ff.schedule("shop.beat:a").trigger()
+            first.close()
+            time.sleep(0.2)
+            block_until(lambda: run.state() == state)
+            assert len(ff.schedules()) == (state == "waiting")
 
 
 def test_celerys_own_beat_sends_without_a_broker(app, ff, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from contextlib import suppress
 from datetime import UTC, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -12,6 +13,7 @@ from celery.schedules import crontab, schedule
 from flowfabric import errors
 from flowfabric.client.cron import Cron, Every
 from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.schedules import DeclareScheduleArgs
 from flowfabric.core.cron import scheduled_time
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.runs import current_runs, leased_engine
@@ -39,11 +41,6 @@ class Entry(NamedTuple):
     tick: Callable[[], Coroutine[Any, Any, None]]
 
 
-def prefix_of(app: Any) -> str:
-    """Return the start of the names of an app's schedules, which tells them from another app's."""
-    return f"{'celery' if app.main in (None, '__main__') else app.main}.beat:"
-
-
 def entries_of(attachment: Attachment) -> Iterator[Entry]:
     """Yield the moved tasks' entries, and warn of those that cannot be translated."""
     app = attachment.celery
@@ -62,12 +59,52 @@ def entries_of(attachment: Attachment) -> Iterator[Entry]:
         yield Entry(_name_of(app, name), lane or attachment.worker.queues[0], when, _tick_of(entry, send))
 
 
-async def removed_entry() -> None:
-    """Do nothing. This handler has no schedule, which ends that of a removed beat entry."""
+class RemovedEntries:
+    """The schedules of an app's beat entries that this worker does not have.
+
+    The worker declares that they have ended, which takes effect once no live worker declares them. It has no
+    handler for them, so it never claims their runs.
+    """
+
+    def __init__(self, attachment: Attachment) -> None:
+        self._attachment, self._ff = attachment, attachment.access.app
+        self._names: list[str] = []
+        self._cleared: set[str] = set()
+
+    async def find(self) -> None:
+        """List them. An entry that a later release adds is none of them."""
+        attachment, prefix = self._attachment, _prefix_of(self._attachment.celery)
+        if attachment.options.ends_schedules:
+            names = [schedule.name async for schedule in self._ff.schedules()]
+            self._names = [
+                name for name in names if name.startswith(prefix) and name not in self._ff.handlers
+            ]
+
+    async def end(self) -> None:
+        """Declare their ends, and cancel the runs that an ended schedule has left without a worker."""
+        for name in self._names:
+            result = await self._ff.engine.execute(
+                DeclareScheduleArgs(namespace=self._ff.namespace, name=name)
+            )
+            if result.changed or not result.is_accepted:
+                self._cleared.discard(name)
+            if result.is_accepted and name not in self._cleared:
+                await self._cancel_runs(name)
+                self._cleared.add(name)
+
+    async def _cancel_runs(self, name: str) -> None:
+        async for run in self._ff.runs(kind=name, state="open"):
+            with suppress(errors.ExecutionNotActive, errors.ExecutionNotFound):  # It has ended meanwhile.
+                await run.cancel("its beat entry was removed")
+
+
+def _prefix_of(app: Any) -> str:
+    """Return the start of the names of an app's schedules, which tells them from another app's."""
+    return f"{'celery' if app.main in (None, '__main__') else app.main}.beat:"
 
 
 def _name_of(app: Any, entry: str) -> str:
-    name = f"{prefix_of(app)}{entry}"
+    name = f"{_prefix_of(app)}{entry}"
     if len(name) <= NAME_CHARS_MAX and name.isprintable():
         return name
     digest = hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()[:16]

@@ -25,7 +25,7 @@ from flowfabric.integrations.celery.sending import require_supported
 from flowfabric.util.constants import DEFAULT_CONCURRENCY
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from flowfabric.handlers import Handler
     from flowfabric.integrations.celery.attachment import Attachment
@@ -39,6 +39,8 @@ ATTEMPTS_MAX: Final = 1_000_000
 CHORE_RETRIES: Final = 20
 """How often a report or a tick is tried again, for example while the result backend is down."""
 WINDOW_S_MAX: Final = 86_400
+END_S: Final = 10.0
+"""How often a worker declares the end of removed beat entries, which other workers may still have."""
 
 
 class Service:
@@ -58,14 +60,15 @@ class Service:
         self._waits_without_limit = "drain_timeout_s" not in options
         self._watching: asyncio.Task[None] | None = None
         self._announcing: asyncio.Task[Any] | None = None
+        self._removed_entries = beat.RemovedEntries(attachment)
         self._quotas: dict[str, float] = {}
         if "concurrency" not in options:
             options["concurrency"] = DEFAULT_CONCURRENCY + size
 
         default_lanes.update(attachment.worker.queues)
         own_lanes = {handler.lane for handler in self._ff.handlers.values() if handler.adds_lane}
-        self._lanes = tuple(options.get("lanes") or default_lanes | own_lanes)
-        for lane in self._lanes:
+        lanes = tuple(options.get("lanes") or default_lanes | own_lanes)
+        for lane in lanes:
             self._register(report_kind(lane), report, lane=lane, priority=PRIORITY_MAX, retries=CHORE_RETRIES)
         # Tasks that are not moved are served too, because their runs may be left from an earlier setting.
         for task in app.tasks.values():
@@ -75,7 +78,7 @@ class Service:
             self._register(entry.name, entry.tick, lane=entry.lane, schedule=entry.when, **chore)
         settings.warn_of_unsupported(attachment)
         if "lanes" not in options:
-            settings.warn_of_unserved(attachment, self._lanes)
+            settings.warn_of_unserved(attachment, lanes)
 
     def _register_task(self, task: Any, size: int) -> None:
         attachment = self._attachment
@@ -101,16 +104,14 @@ class Service:
         return self._ff.handlers[name]
 
     async def start(self, worker: WorkerParts) -> None:
-        """Declare quotas, end the schedules of removed beat entries, and start the pool."""
+        """Declare quotas, find the schedules of removed beat entries, and start the pool."""
         attachment, pool = self._attachment, self._runs.pool
         current_runs.set(self._runs)
         with inside_on_start():
             for name, per_s in self._quotas.items():
                 starts, window_s = Fraction(per_s).limit_denominator(WINDOW_S_MAX).as_integer_ratio()
                 await self._ff.create_quota(name, max_requests=max(starts, 1), per=window_s)
-        async for schedule in self._ff.schedules():
-            if schedule.name.startswith(beat.prefix_of(attachment.celery)):
-                self._register(schedule.name, beat.removed_entry, lane=self._lanes[0])
+        await self._removed_entries.find()
         if not pool.in_processes:
             await pool.threads.run(start_pool, attachment)
         await pool.start(worker.load_failures)
@@ -133,19 +134,14 @@ class Service:
 
     async def _watch(self, deadline: ShutdownDeadline) -> None:
         async with asyncio.TaskGroup() as watches:
-            watches.create_task(self._watch_tasks())
+            watches.create_task(_repeat(self._runs.stop_unwanted, WATCH_S))
+            watches.create_task(_repeat(self._removed_entries.end, END_S))
             while True:
                 await asyncio.sleep(WATCH_S)
                 if deadline.drained_at < math.inf:
                     _ = self._announce_shutdown()  # `stop` waits for it.
                 if self._waits_without_limit and self._runs.running:
                     deadline.postpone()
-
-    async def _watch_tasks(self) -> None:
-        while True:
-            await asyncio.sleep(WATCH_S)
-            with suppress(errors.FlowFabricError):  # The worker reports outages.
-                await self._runs.stop_unwanted()
 
     def _announce_shutdown(self) -> asyncio.Task[Any]:
         """Send ``worker_shutting_down`` once, and return the task that ends when its receivers have."""
@@ -154,3 +150,10 @@ class Service:
             send = partial(signals.worker_shutting_down.send, self._attachment.worker.hostname, **details)
             self._announcing = asyncio.create_task(self._runs.pool.chore(send), name="flowfabric celery")
         return self._announcing
+
+
+async def _repeat(duty: Callable[[], Awaitable[None]], period_s: float) -> None:
+    while True:
+        with suppress(errors.FlowFabricError):  # The worker reports outages.
+            await duty()
+        await asyncio.sleep(period_s)
