@@ -67,6 +67,43 @@ def test_entries_keep_their_arguments_and_options_and_may_be_added_late(app, ff,
     assert sorted(did) == [("lazy!", "mail"), ("x\n" * 300, "celery")]
 
 
+def test_monitors_see_each_entry_and_its_error_is_not_swallowed(app, ff, did, monkeypatch):
+    apply_entry = Scheduler.apply_entry
+
+    def monitored(*args):
+        did.append(args[1].name)
+        apply_entry(*args)
+
+    monkeypatch.setattr(Scheduler, "apply_entry", monitored)
+    pickled = {"options": {"serializer": "pickle"}}
+    app.conf.beat_schedule = {
+        "fine": {"task": "job", "schedule": 3_600},
+        "refused": {"task": "job", "schedule": 3_600, **pickled},
+    }
+    attach(app, ff)
+    with ff.worker():
+        for one in block_until(lambda: len(found := ff.schedules()) == 2 and found):
+            one.trigger()
+        block_until(lambda: ff.runs(kind="job").count() and ff.runs(failing=True).count())
+    assert set(did) == {"fine", "refused"}
+
+
+@pytest.mark.parametrize(("deadline_s", "sent"), [(None, 1), (7_200, 1), (600, 0)])
+async def test_a_missed_crontab_runs_only_within_its_starting_deadline(app, deadline_s, sent):
+    app.conf.beat_cron_starting_deadline = deadline_s
+    app.conf.beat_schedule = {"report": {"task": "elsewhere", "schedule": crontab(minute=0, hour=3)}}
+    ff = FlowFabric()
+    attach(app, ff)
+    async with simulate(ff) as sim:
+        await ff.pause_lane("celery")
+        await sim.advance((4 * 3_600 - await ff.engine.now() // 1_000) % 86_400 + 86_400)
+        await ff.resume_lane("celery")
+        await sim.advance(60)
+        assert min(await ff.runs(kind="elsewhere").count(), 1) == sent
+        await sim.advance(86_400)
+        assert await ff.runs(kind="elsewhere").count() > sent
+
+
 def test_an_entry_that_cannot_be_translated_is_named(app, ff, caplog):
     class Own(schedule):
         pass

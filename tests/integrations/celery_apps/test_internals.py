@@ -27,6 +27,7 @@ PUBLIC_MODULES = {"celery", "celery.exceptions", "celery.schedules", "celery.uti
         (Request.on_timeout, "self soft timeout"),
         (Request._announce_revoked, "self reason terminated signum expired"),
         (beat.Scheduler.apply_async, "self entry producer advance kwargs"),
+        (beat.Scheduler.apply_entry, "self entry producer"),
         (beat.Scheduler.install_default_entries, "self data"),
         (task.Task._get_exec_options, "self"),
         (_state._set_task_join_will_block, "blocks"),

@@ -16,7 +16,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.schedules import DeclareScheduleArgs
 from flowfabric.core.cron import scheduled_time
 from flowfabric.integrations.celery import internals
-from flowfabric.integrations.celery.runs import current_runs, leased_engine
+from flowfabric.integrations.celery.runs import cancel_run, current_runs, leased_engine
 from flowfabric.integrations.celery.sending import send_once
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -147,11 +147,16 @@ def _tick_of(entry: Any, send: Callable[[Any], object]) -> Callable[[], Coroutin
 
     async def tick() -> None:
         """Send the message of a beat entry."""
-        claim, when = leased_engine().lease.claim, entry.schedule
-        due = scheduled_time(claim.tags)
-        has_both_days = type(when) is crontab and len(when.day_of_month) < _DAYS
-        if not (has_both_days and due and due.isoweekday() % _WEEKDAYS not in when.day_of_week):
-            send_once.set(f"celery/beat/{claim.idempotency_key}")
-            await current_runs.get().pool.chore(send_once_only)
+        leased, when = leased_engine(), entry.schedule
+        claim = leased.lease.claim
+        if type(when) is crontab and (due := scheduled_time(claim.tags)) is not None:
+            if len(when.day_of_month) < _DAYS and due.isoweekday() % _WEEKDAYS not in when.day_of_week:
+                return
+            deadline_s = entry.app.conf.beat_cron_starting_deadline
+            has_deadline = deadline_s is not None and not claim.replay_count
+            if has_deadline and await leased.now() / 1_000 - due.timestamp() > deadline_s:
+                await cancel_run(leased, "it is later than beat_cron_starting_deadline allows")
+        send_once.set(f"celery/beat/{claim.idempotency_key}")
+        await current_runs.get().pool.chore(send_once_only)
 
     return tick

@@ -174,7 +174,24 @@ def beat_entries(app: Any) -> tuple[dict[str, Any], Callable[[Any], object]]:
     if not isinstance(app.backend, DisabledBackend):
         scheduler.install_default_entries(app.conf.beat_schedule)
     scheduler.update_from_dict(app.conf.beat_schedule)
-    return dict(scheduler.schedule), lambda entry: scheduler.apply_async(entry, advance=False)
+
+    class Sender(Scheduler):  # type: ignore[misc]
+        """Monitors wrap ``apply_entry``, which only logs the error of ``apply_async``."""
+
+        error: Exception | None = None
+
+        def apply_async(self, *args: Any, **options: Any) -> Any:
+            try:
+                return super().apply_async(*args, **options)
+            except Exception as error:  # noqa: BLE001 - `send` raises it
+                self.error = error
+
+    def send(entry: Any) -> None:
+        (sender := Sender(app, lazy=True)).apply_entry(entry)
+        if sender.error is not None:
+            raise sender.error
+
+    return dict(scheduler.schedule), send
 
 
 class _JoinWillBlock(threading.local):

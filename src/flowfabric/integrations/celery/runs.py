@@ -106,7 +106,7 @@ class Runs:
             with explaining_size(one):
                 await leased.execute_unfenced(await creation_of(self._attachment, self._app.engine, one))
         if end.verdict in (Verdict.EXPIRED, Verdict.TERMINATED):
-            await _cancel(leased, EXPIRED if end.verdict is Verdict.EXPIRED else TERMINATED)
+            await cancel_run(leased, EXPIRED if end.verdict is Verdict.EXPIRED else TERMINATED)
         if end.error is None:
             return
         if following is not None:
@@ -138,7 +138,7 @@ class Runs:
             await leased.execute_unfenced(request_of(self._app.namespace, id_of(message), REVOKED))
         except errors.ExecutionNotFound:
             return
-        await _cancel(leased, REVOKED)
+        await cancel_run(leased, REVOKED)
 
     async def stop_unwanted(self) -> None:
         """Stop the tasks that have been terminated or cancelled, sooner than a lease's renewal would."""
@@ -235,8 +235,8 @@ async def _send(leased: LeasedEngine, command: Command[Any]) -> None:
         await leased.report(command)
 
 
-async def _cancel(leased: LeasedEngine, reason: str) -> NoReturn:
-    """Cancel the current run, whose hook then tells Celery."""
+async def cancel_run(leased: LeasedEngine, reason: str) -> NoReturn:
+    """Cancel the current run. A task's hook then tells Celery."""
     claim = leased.lease.claim
     command = CancelExecutionArgs(
         execution_id=claim.execution_id,
