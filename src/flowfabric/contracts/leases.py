@@ -468,6 +468,8 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     """The kinds whose executions each need a process of the worker's pool."""
     process_limit: Annotated[int, Meta(ge=1, le=CLAIM_BATCH_MAX)] = 1
     """The number of executions of ``process_kinds`` at which the claim ends, even below ``limit``."""
+    lane_order: Annotated[tuple[LaneId, ...], Meta(max_length=PAGE_ROWS_MAX)] = ()
+    """Lanes that do not take turns with each other: each is served only while those before it are empty."""
     edition: Amount = 1
     """The latest edition of the rules for handlers that the worker knows.
 

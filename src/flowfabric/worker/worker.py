@@ -775,6 +775,7 @@ class Worker:
         policies = {kind: handler.policy for kind, handler in handlers.items() if handler.policy is not None}
         command = ClaimBatchArgs(
             lanes=options.lanes,
+            lane_order=tuple(lane for service in self._services for lane in service.lane_order),
             worker_id=options.worker_id,
             worker_instance_id=self.instance_id,
             worker_capabilities=options.capabilities,

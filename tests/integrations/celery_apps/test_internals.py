@@ -41,8 +41,7 @@ def test_a_function_has_its_parameters(function, parameters):
 def test_values_have_their_form(app):
     assert trace.trace_ok_t._fields == ("retval", "info", "runtime", "retstr")
     assert amqp.task_message._fields == ("headers", "properties", "body", "sent_event")
-    defaults = app.conf.task_protocol, task.Task.Strategy, app.conf.beat_scheduler
-    assert defaults == (internals.PROTOCOL, internals.DEFAULT_STRATEGY, internals.DEFAULT_SCHEDULER)
+    assert (app.conf.task_protocol, task.Task.Strategy) == (internals.PROTOCOL, internals.DEFAULT_STRATEGY)
     assert internals.error_of(internals.info_of(error := KeyError()))[0] is error
 
 

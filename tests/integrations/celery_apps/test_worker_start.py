@@ -4,8 +4,9 @@ import subprocess
 import sys
 
 import pytest
-from celery import Celery, bootsteps, signals
+from celery import VERSION, Celery, bootsteps, signals
 from celery.exceptions import ImproperlyConfigured
+from kombu import Queue
 from kombu.common import Broadcast
 
 from flowfabric.integrations.celery import attach
@@ -44,6 +45,9 @@ def test_the_pool_follows_celerys_settings_unless_the_worker_has_its_own(app, ff
     assert ff.worker(**options).options.concurrency >= ff.handlers["celery.map"].per_worker == size
 
 
+DEAD_LETTERS = {"x-dead-letter-exchange": "failed", "x-max-priority": 9}
+
+
 class Probe(bootsteps.Step):
     pass
 
@@ -56,7 +60,16 @@ class Probe(bootsteps.Step):
         (lambda app: app.conf.update(worker_task_log_format="%(task_id)s"), "worker_task_log_format"),
         (lambda app: app.conf.update(worker_direct=True), "worker_direct"),
         (lambda app: app.conf.update(worker_pool="gevent"), "gevent"),
-        (lambda app: app.conf.update(beat_scheduler="django_celery_beat:Scheduler"), "django_celery_beat"),
+        (lambda app: app.conf.update(beat_scheduler="django_celery_beat:Scheduler"), "beat_scheduler"),
+        (lambda app: app.conf.update(worker_consumer="own:Consumer"), "worker_consumer"),
+        (lambda app: app.conf.update(worker_soft_shutdown_timeout=30), "--drain-timeout"),
+        (lambda app: app.conf.update(broker_transport_options={"global_keyprefix": "x"}), "FF_NAMESPACE"),
+        (
+            lambda app: app.conf.update(broker_transport_options={"queue_order_strategy": "a:b"}),
+            "queue_order",
+        ),
+        (lambda app: app.conf.update(task_queues=[Queue("celery", message_ttl=5)]), "message_ttl"),
+        (lambda app: app.conf.update(task_queues=[Queue("celery", queue_arguments=DEAD_LETTERS)]), "x-dead"),
         (lambda app: app.conf.update(task_queues=[Broadcast("all")]), "fanout exchange of the queue all"),
         (lambda app: app.steps["consumer"].add(Probe), "bootsteps do not run: Probe"),
         (lambda _: signals.heartbeat_sent.connect(lambda **_: None, weak=False), "heartbeat_sent"),
@@ -69,6 +82,87 @@ def test_a_feature_without_effect_is_named(app, ff, caplog, configure, words):
     attach(app, ff, process=False)
     ff.worker()
     assert [words in line for line in caplog.messages if "setting_ignored" in line] == [True]
+
+
+def test_the_usual_harmless_settings_are_not_named(app, ff, caplog):
+    app.conf.update(
+        worker_prefetch_multiplier=1,
+        worker_hijack_root_logger=False,
+        worker_send_task_events=False,
+        worker_max_tasks_per_child=100,
+        worker_cancel_long_running_tasks_on_connection_loss=True,
+        beat_schedule_filename="beat",
+        beat_scheduler="django_celery_beat:Scheduler",
+        task_queue_max_priority=10,
+        task_default_queue_type="quorum",
+        broker_transport_options={"visibility_timeout": 7_200, "queue_order_strategy": "priority"},
+    )
+    attach(app, ff, beat=False)
+    ff.worker()
+    assert not caplog.text
+
+
+DATABASE_BEAT = """
+import django, sys
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["django_celery_beat"])
+django.setup()
+from celery import Celery
+from flowfabric.integrations.celery import attach
+from flowfabric.sync import FlowFabric
+
+with FlowFabric("memory://") as ff:
+    attach(Celery("shop", broker="memory://"), ff, beat=sys.argv[1] == "True")
+    ff.worker()
+"""
+
+
+@pytest.mark.subprocess
+@pytest.mark.parametrize("beat", [True, False])
+def test_django_celery_beat_is_named_while_beat_is_on(tmp_path, beat):
+    (tmp_path / "django_celery_beat.py").touch()
+    command = [sys.executable, "-c", DATABASE_BEAT, str(beat)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
+    assert ("django-celery-beat is installed" in done.stderr) is beat
+
+
+def test_auto_concurrency_follows_a_containers_quota(app, ff, monkeypatch):
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("celery.utils.sysinfo.cgroup_cpu_quota", lambda: 0.5, raising=False)
+    app.conf.update(worker_pool="prefork", worker_concurrency="auto")
+    attach(app, ff)
+    ff.worker()
+    assert ff.handlers["celery.map"].per_worker == (1 if VERSION[:2] >= (5, 7) else 64)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "options", "order"),
+    [("priority", {}, "bca"), ("priority", {"lanes": ("c", "a", "b")}, "cab"), ("sorted", {}, "abc")],
+)
+def test_queues_are_emptied_in_celerys_order(app, ff, did, *, strategy, options, order):
+    app.conf.update(task_queues=[Queue(name) for name in "bca"], task_default_queue="a", worker_concurrency=1)
+    app.conf.broker_transport_options = {"queue_order_strategy": strategy}
+    attach(app, ff)
+    job = app.define(name="job")(did.append)
+    for queue in "acb" * 40:
+        job.apply_async([queue], queue=queue)
+    with ff.worker(**options):
+        block_until(lambda: len(did) == 120)
+    assert "".join(did) == "".join(40 * name for name in order)
+
+
+@pytest.mark.parametrize("options", [{}, {"lanes": ("a", "b", "default")}])
+def test_other_handlers_lanes_still_take_turns_with_ordered_queues(app, ff, did, options):
+    app.conf.update(task_queues=[Queue("a"), Queue("b")], task_default_queue="a")
+    app.conf.broker_transport_options = {"queue_order_strategy": "priority"}
+    attach(app, ff)
+    job, other = app.define(name="job")(did.append), ff.handler(name="other")(lambda: did.append("other"))
+    for _ in range(30):
+        job.delay("a")
+    ff.submit(other)
+    with ff.worker(concurrency=1, **options):
+        block_until(lambda: len(did) == 31)
+    assert did.index("other") < 10
 
 
 def test_a_pool_without_a_counterpart_is_refused(app, ff):

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 PROTOCOL: Final = 2
 DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
-DEFAULT_SCHEDULER: Final = "celery.beat:PersistentScheduler"
 SENDS_CHORD_BODY: Final = ("on_chord_part_return", "unlock_chord")
 """The functions that send a chord's body, and store its failure instead of raising if they cannot."""
 CHORD_UNLOCK: Final = "celery.chord_unlock"
@@ -139,11 +138,20 @@ def task_names(app: Any) -> set[str]:
     return set(app.tasks)
 
 
-def default_of(setting: str) -> Any:
-    """Return the default of one of Celery's settings."""
+def changed_settings(app: Any, prefixes: tuple[str, ...]) -> set[str]:
+    """Return the names with these prefixes of the settings that do not have Celery's default."""
     from celery.app.defaults import DEFAULTS
 
-    return DEFAULTS[setting]
+    own = {name: default for name, default in DEFAULTS.items() if name.startswith(prefixes)}
+    return {name for name, default in own.items() if (app.conf[name] or None) != (default or None)}
+
+
+def auto_concurrency(*, is_prefork: bool) -> int:
+    """Return the size of a pool with ``worker_concurrency="auto"``, or 0 if this Celery lacks that value."""
+    from celery.utils import sysinfo
+
+    budget = getattr(sysinfo, "cpu_budget", None)
+    return 0 if budget is None else int(budget(use_cgroup_quota=is_prefork).count)
 
 
 def consumed_queues(app: Any) -> tuple[str, ...]:

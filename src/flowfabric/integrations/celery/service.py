@@ -16,7 +16,7 @@ from celery.utils.time import rate
 from flowfabric import errors
 from flowfabric.client.declared_settings import inside_on_start
 from flowfabric.contracts.limits import PRIORITY_MAX
-from flowfabric.integrations.celery import beat, settings
+from flowfabric.integrations.celery import beat, settings, unsupported
 from flowfabric.integrations.celery.execution import Pool
 from flowfabric.integrations.celery.lifecycle import load_worker, start_pool
 from flowfabric.integrations.celery.messages import report_kind
@@ -68,6 +68,9 @@ class Service:
         default_lanes.update(attachment.worker.queues)
         own_lanes = {handler.lane for handler in self._ff.handlers.values() if handler.adds_lane}
         lanes = tuple(options.get("lanes") or default_lanes | own_lanes)
+        known = attachment.worker.queues
+        queues = [lane for lane in options.get("lanes") or known if lane in known or lane not in own_lanes]
+        self.lane_order = settings.in_order(app, queues)
         for lane in lanes:
             self._register(report_kind(lane), report, lane=lane, priority=PRIORITY_MAX, retries=CHORE_RETRIES)
         # Tasks that are not moved are served too, because their runs may be left from an earlier setting.
@@ -76,9 +79,9 @@ class Service:
         for entry in beat.entries_of(attachment) if attachment.options.beat else ():
             chore = {"priority": PRIORITY_MAX, "retries": CHORE_RETRIES}
             self._register(entry.name, entry.tick, lane=entry.lane, schedule=entry.when, **chore)
-        settings.warn_of_unsupported(attachment)
+        unsupported.warn_of_unsupported(attachment)
         if "lanes" not in options:
-            settings.warn_of_unserved(attachment, lanes)
+            unsupported.warn_of_unserved(attachment, lanes)
 
     def _register_task(self, task: Any, size: int) -> None:
         attachment = self._attachment
