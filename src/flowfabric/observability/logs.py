@@ -202,6 +202,13 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
     logging.root.setLevel(level.upper())
 
 
+def configured_form() -> str | None:
+    """Return the format that ``configure_logging`` has set up, or None if logging is configured otherwise."""
+    forms: dict[type, str] = {TextLines: "text", JsonLines: "json"}
+    own = (one for one in logging.root.handlers if getattr(one, "stream", None) is sys.stderr)
+    return next((forms[type(one.formatter)] for one in own if type(one.formatter) in forms), None)
+
+
 def remove_djangos_console() -> None:
     """Remove Django's default log handler for ``DEBUG``, if ours writes the same lines to the same stream.
 

@@ -1,6 +1,6 @@
 """Logging in the processes of a worker's process pool.
 
-A pool process has only the logging configuration that its imports set up. Its log records are therefore sent
+A spawned process has only the logging configuration that it sets up. Its log records are therefore sent
 to the worker and written by the worker's log handlers. If a logger also has handlers in the pool process, the
 worker skips that logger's handlers, so that no record is written twice. Likewise, it applies only those of
 the logger's filters that the pool process lacks.
@@ -13,6 +13,7 @@ import os
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from flowfabric.observability.logs import EscapedTracebacks, bound, bound_fields
 
@@ -20,6 +21,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 _SCALARS: Final = (str, int, float, bool, type(None))
+_repeated: Final[WeakSet[logging.Handler]] = WeakSet()
+
+
+@contextmanager
+def repeated_in_pool() -> Iterator[None]:
+    """Mark the log handlers that the block adds, because the worker and a pool process each run that block.
+
+    Such a handler in a process stands in only for its counterpart, not for all of that logger's handlers.
+    """
+    before = _all_handlers()
+    yield
+    _repeated.update(_all_handlers() - before)
 
 
 @dataclass(frozen=True)
@@ -30,11 +43,13 @@ class SentRecord:
         attributes: the record's attributes, as built-in types.
         handled_by: the loggers whose handlers have already processed the record in the pool process.
         filtered_by: the names of the logger's filters in the pool process.
+        has_repeated: whether the process has its own handlers of ``repeated_in_pool``.
     """
 
     attributes: dict[str, Any]
     handled_by: frozenset[str]
     filtered_by: tuple[str, ...]
+    has_repeated: bool
 
     def write(self) -> logging.LogRecord | None:
         """Pass the record to the worker's filters and log handlers. Return it, unless a filter drops it."""
@@ -57,7 +72,7 @@ class SentRecord:
         if not (handlers or self.handled_by) and logging.lastResort is not None:
             handlers = [logging.lastResort]
         for handler in handlers:
-            if record.levelno >= handler.level:
+            if record.levelno >= handler.level and not (self.has_repeated and handler in _repeated):
                 handler.handle(record)
         return record
 
@@ -79,10 +94,8 @@ class LogContext:
     @classmethod
     def current(cls) -> LogContext:
         """Capture the logging settings of the calling code."""
-        manager = logging.root.manager
-        named = [entry for entry in list(manager.loggerDict.values()) if isinstance(entry, logging.Logger)]
-        levels = {logger.name: logger.level for logger in named if logger.level}
-        return cls(dict(bound_fields()), levels | {"": logging.root.level}, manager.disable)
+        levels = {logger.name: logger.level for logger in _named_loggers() if logger.level}
+        return cls(dict(bound_fields()), levels | {"": logging.root.level}, logging.root.manager.disable)
 
     @contextmanager
     def applied(self, send: Callable[[SentRecord], None]) -> Iterator[None]:
@@ -109,7 +122,10 @@ class _Sender(logging.Handler):
         handled_by = frozenset(
             logger.name
             for logger in _loggers_of(record)
-            if any(not isinstance(handler, (_Sender, logging.NullHandler)) for handler in logger.handlers)
+            if any(
+                not isinstance(one, (_Sender, logging.NullHandler)) and one not in _repeated
+                for one in logger.handlers
+            )
         )
         try:
             if os.getpid() == self._pid:
@@ -123,13 +139,21 @@ class _Sender(logging.Handler):
                 if any(type(part) not in _SCALARS for part in (record.msg, *args)):
                     attributes |= {"msg": record.message, "args": ()}
                 filtered_by = tuple(map(_filter_name, logging.getLogger(record.name).filters))
-                self._send(SentRecord(attributes, handled_by, filtered_by))
+                self._send(SentRecord(attributes, handled_by, filtered_by, bool(_repeated)))
             elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
                 # This process was forked from a pool process, so it must not write to that process's pipe to
                 # the worker.
                 logging.lastResort.handle(record)
         except Exception:  # noqa: BLE001 - like any log handler, report the error instead of raising it
             self.handleError(record)
+
+
+def _named_loggers() -> list[logging.Logger]:
+    return [one for one in list(logging.root.manager.loggerDict.values()) if isinstance(one, logging.Logger)]
+
+
+def _all_handlers() -> set[logging.Handler]:
+    return {handler for logger in (logging.root, *_named_loggers()) for handler in logger.handlers}
 
 
 def _filter_name(log_filter: Any) -> str:

@@ -66,6 +66,12 @@ def serve(
             del function  # Its arguments may be large.
 
 
+def process_index() -> int:
+    """Return the number of this pool process, from 0. A process that replaces another gets its number."""
+    index: int = vars(multiprocessing.current_process())["index"]
+    return index
+
+
 def exit_if_importing_main() -> None:
     """End a pool process that is still importing the main script, because every further one would too."""
     if multiprocessing.current_process().name == NAME and multiprocessing.parent_process() is None:

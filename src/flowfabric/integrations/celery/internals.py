@@ -132,6 +132,13 @@ def import_for_tasks(app: Any) -> None:
     _ = app.backend, app.connection_for_write().get_transport_cls()
 
 
+def publish_index(index: int) -> None:
+    """Give this pool process the index that ``current_process_index`` returns."""
+    from billiard.process import current_process
+
+    current_process().index = index
+
+
 def task_names(app: Any) -> set[str]:
     """Import the tasks without starting a worker, and return their names."""
     app.loader.import_default_modules()
