@@ -95,6 +95,7 @@ class HashSeedAdoption:
         Raises:
             FlowFabricError: the store cannot be opened, as in ``app.start``.
         """
+        app._check_default_file(warns=False)  # noqa: SLF001 - reading the seed would create the file
         if self._source:
             os.environ[VARIABLE] = self._seed  # for pool processes, in case the import has changed it
         # A relative path names another file if the import has changed the working directory.

@@ -62,6 +62,7 @@ class Code(Enum):
     SETTING_IGNORED = "An option of the app, an environment variable or a password file has no effect."
     RETENTION_SHORTER = "No periods are stored, and a process removes runs earlier than a live worker would."
     QUEUE_UNDECLARED = "A task of Django or Celery is sent to a queue that workers may not serve."
+    DEFAULT_STORE_USED = "A Celery app's tasks go into the default file, because no store is set."
     DECLARATION_REJECTED = "The store has refused a handler's declaration."
     EARLIER_WORKER_RUNNING = "In a notebook, an earlier app still has a worker on the same store."
     SIMULATION_BLOCKED = "Another thread waits for a simulation whose event loop is blocked."

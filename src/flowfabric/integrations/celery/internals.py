@@ -66,6 +66,23 @@ def keep_beat_from_broker(app: Any) -> None:
     signals.beat_init.connect(drop_producer, weak=False)
 
 
+def broker_address(app: Any) -> tuple[str, str]:
+    """Return the transport and the host of the first broker. The host is empty if the URL names none."""
+    from kombu.utils.url import parse_url
+
+    given = app.conf.broker_write_url or ""
+    url = given.partition(";")[0] if isinstance(given, str) else given[0]
+    if "://" not in url:
+        return app.conf.broker_transport or "", url
+    parts = parse_url(url)
+    return parts["transport"], parts["hostname"] or ""
+
+
+def is_celerys_worker(sender: object) -> bool:
+    """Return whether the sender of a worker's signal is Celery's worker or its consumer."""
+    return any(kind.__module__.startswith("celery.worker.") for kind in type(sender).__mro__)
+
+
 def has_receivers(signal: str) -> bool:
     """Return whether the application listens to a signal."""
     receivers = (receiver for _, receiver in getattr(signals, signal).receivers)

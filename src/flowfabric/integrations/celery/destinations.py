@@ -1,0 +1,70 @@
+"""Checks that an app's messages go where a worker looks: not into a local file, and not past Celery's."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import signals
+from celery.exceptions import ImproperlyConfigured
+
+from flowfabric.integrations.celery import internals
+from flowfabric.util.addresses import is_loopback
+from flowfabric.util.constants import DEFAULT_URL
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
+
+if TYPE_CHECKING:
+    from flowfabric.integrations.celery.attachment import Attachment
+
+log = logging.getLogger("flowfabric")
+
+_HOSTED_TRANSPORTS: Final = ("sqs", "gcpubsub", "azureservicebus", "azurestoragequeues")
+"""The brokers that are on another host although their URLs may name none."""
+
+
+def check_default_file(attachment: Attachment, *, warns: bool) -> None:
+    """Name the default file as the tasks' destination.
+
+    Raises:
+        ImproperlyConfigured: the file does not exist, and the app's broker is on another host.
+    """
+    path = Path(DEFAULT_URL.removeprefix("sqlite:///")).absolute()
+    if not path.exists() and _has_remote_broker(attachment.celery):
+        raise ImproperlyConfigured(
+            "Celery's broker is on another host, but FF_URL is not set, so the tasks would go into a file that "
+            f"only this host reads. Set FF_URL to the workers' store, or to {DEFAULT_URL} for that file."
+        )
+    if warns and not attachment.is_in_pool:
+        problem = f"Celery's tasks are stored in {path}, which only workers in this folder read"
+        warn(log, Code.DEFAULT_STORE_USED, problem, f"Set FF_URL to their store, or to {DEFAULT_URL}")
+
+
+def _has_remote_broker(app: Any) -> bool:
+    transport, host = internals.broker_address(app)
+    is_here = not host or host.lower() == socket.gethostname().lower() or is_loopback(host)
+    return transport.lower() in _HOSTED_TRANSPORTS or not is_here
+
+
+def warn_celerys_workers(attachment: Attachment) -> None:
+    """Let ``celery worker`` and Celery's test worker say that the app sends them nothing."""
+    app = attachment.celery
+
+    def check(sender: Any, instance: Any = None, **_: Any) -> None:
+        worker = instance or sender
+        if getattr(worker, "app", None) is app and internals.is_celerys_worker(worker):
+            with attachment.access.warnings.applied():
+                warn(
+                    log,
+                    Code.SETTING_IGNORED,
+                    "this Celery worker gets only what is on the broker already, because attach sends all new "
+                    "tasks to FlowFabric",
+                    "Start `flowfabric worker` instead, or leave tasks on the broker with attach(..., only=...)",
+                )
+
+    if attachment.options.only is None:
+        # The first comes before a connection to the broker, and the test worker sends only the second.
+        signals.celeryd_after_setup.connect(check, weak=False)
+        signals.worker_ready.connect(check, weak=False)
