@@ -20,7 +20,7 @@ from flowfabric.frameworks.sentry import fork_scopes
 from flowfabric.observability.process_logs import SentRecord
 from flowfabric.reruns.sync.contexts import isolated_context
 from flowfabric.task.process_pickling import SentError, dumps
-from flowfabric.task.process_setup import PoolCall
+from flowfabric.task.process_setup import PoolCall, PoolProcess
 from flowfabric.util import platform
 from flowfabric.util.forks import default_signals_in_children
 
@@ -48,9 +48,9 @@ def serve(
 ) -> None:
     """Serve requests until the worker exits or sends an empty one. One without a context is a loader."""
     platform.enter_pool_process(lifeline)
-    process: Any = multiprocessing.current_process()
+    PoolProcess.index, PoolProcess.is_forked = index, is_forked
     # A daemon process may not have children, but the called function may need to start processes.
-    process.daemon, process.index = False, index
+    multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, args=[lifeline if is_forked else None], daemon=True).start()
     with default_signals_in_children(), suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
@@ -64,12 +64,6 @@ def serve(
             isolated_context().run(_answer, pipe, function, call_context, began_s)
             PoolCall.is_running, PoolCall.step_key = False, None
             del function  # Its arguments may be large.
-
-
-def process_index() -> int:
-    """Return the number of this pool process, from 0. A process that replaces another gets its number."""
-    index: int = vars(multiprocessing.current_process())["index"]
-    return index
 
 
 def exit_if_importing_main() -> None:

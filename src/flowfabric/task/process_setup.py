@@ -1,6 +1,6 @@
 """The state that a worker gives its pool processes: its settings, and the facts of the running call.
 
-A pool process imports the application anew, and so lacks whatever its worker has changed in memory.
+A spawned process imports the application anew, and so lacks whatever its worker has changed in memory.
 """
 
 from __future__ import annotations
@@ -15,6 +15,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _added: Final[list[Callable[[], None]]] = []
+
+
+class PoolProcess:
+    """This process, if it is a pool process.
+
+    Attributes:
+        index: its number, from 0, which a replacement takes over. It is None in any other process.
+        is_forked: whether it is a copy of its worker, and so has imported nothing again.
+    """
+
+    index: int | None = None
+    is_forked = False
 
 
 class PoolCall:

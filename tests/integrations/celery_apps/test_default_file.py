@@ -136,4 +136,4 @@ def test_celerys_own_worker_says_that_it_gets_nothing(tmp_path, options, times):
         + "signals.worker_ready.connect(lambda **_: sys.exit(), weak=False)"
     )
     done = run(tmp_path, code, "celery", "-A", "shop", "worker", "-P", "solo")
-    assert (done.stdout + done.stderr).count("attach sends all new tasks to FlowFabric") == times
+    assert (done.stdout + done.stderr).count("this Celery worker gets no new task") == times

@@ -67,7 +67,8 @@ def test_a_receiver_can_change_the_workers_own_handler(tmp_path, pool):
 
 
 def test_the_handler_of_a_program_that_runs_a_worker_keeps_the_line_too(tmp_path):
-    code = "import logging, shop; logging.basicConfig(format='- %(message)s'); shop.ff.run_worker(handle_signals=True)"
+    code = "import logging, shop; logging.basicConfig(format='- %(message)s'); "
+    code += "shop.ff.run_worker(handle_signals=True)"
     with worker(tmp_path, LOGGING, [sys.executable, "-c", code]) as running:
         running.ask(BILL, task_id="order-7")
         running.stop()
@@ -95,3 +96,12 @@ def test_each_process_has_an_index_that_its_replacement_takes_over(tmp_path, poo
         for number in range(2):
             sent = [running.send(f"indexes({number})") for _ in range(2)]
             assert sorted(map(running.answer, sent)) == [[0, 0, 1], [1, 1, 2]]
+
+
+@pytest.mark.parametrize("pool", ["forked", "spawned"])
+def test_a_handler_that_setup_logging_has_removed_stays_removed(tmp_path, pool):
+    code = "signals.setup_logging.connect(lambda **_: logging.root.handlers.clear(), weak=False)"
+    with worker(tmp_path, f"{LOGGING}{code}\n{POOLS[pool]}") as running:
+        running.ask(BILL)
+        running.stop()
+    assert "shop: billed" not in running.log()

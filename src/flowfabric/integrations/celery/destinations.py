@@ -11,6 +11,7 @@ from celery import signals
 from celery.exceptions import ImproperlyConfigured
 
 from flowfabric.integrations.celery import internals
+from flowfabric.task.process_setup import PoolProcess
 from flowfabric.util.addresses import is_loopback
 from flowfabric.util.constants import DEFAULT_URL
 from flowfabric.util.user_warnings import warn
@@ -34,10 +35,10 @@ def check_default_file(attachment: Attachment, *, warns: bool) -> None:
     path = Path(DEFAULT_URL.removeprefix("sqlite:///")).absolute()
     if not path.exists() and _has_remote_broker(attachment.celery):
         raise ImproperlyConfigured(
-            "Celery's broker is on another host, but FF_URL is not set, so the tasks would go into a file that "
-            f"only this host reads. Set FF_URL to the workers' store, or to {DEFAULT_URL} for that file."
+            "Celery's broker is on another host, but FF_URL is not set, so the tasks would go into a file "
+            f"that only this host reads. Set FF_URL to the workers' store, or to {DEFAULT_URL} for that file."
         )
-    if warns and not attachment.is_in_pool:
+    if warns and PoolProcess.index is None:  # A pool's worker has named it.
         problem = f"Celery's tasks are stored in {path}, which only workers in this folder read"
         warn(log, Code.DEFAULT_STORE_USED, problem, f"Set FF_URL to their store, or to {DEFAULT_URL}")
 
@@ -55,14 +56,10 @@ def warn_celerys_workers(attachment: Attachment) -> None:
     def check(sender: Any, instance: Any = None, **_: Any) -> None:
         worker = instance or sender
         if getattr(worker, "app", None) is app and internals.is_celerys_worker(worker):
+            problem = "this Celery worker gets no new task, because attach sends them all to FlowFabric"
+            remedy = "Start `flowfabric worker`, or leave tasks on the broker with attach(..., only=...)"
             with attachment.access.warnings.applied():
-                warn(
-                    log,
-                    Code.SETTING_IGNORED,
-                    "this Celery worker gets only what is on the broker already, because attach sends all new "
-                    "tasks to FlowFabric",
-                    "Start `flowfabric worker` instead, or leave tasks on the broker with attach(..., only=...)",
-                )
+                warn(log, Code.SETTING_IGNORED, problem, remedy)
 
     if attachment.options.only is None:
         # The first comes before a connection to the broker, and the test worker sends only the second.

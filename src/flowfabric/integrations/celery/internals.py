@@ -149,11 +149,11 @@ def import_for_tasks(app: Any) -> None:
     _ = app.backend, app.connection_for_write().get_transport_cls()
 
 
-def publish_index(index: int) -> None:
-    """Give this pool process the index that ``current_process_index`` returns."""
-    from billiard.process import current_process
+def publish_index(index: int | None) -> None:
+    """Give this pool process its index, for the ``current_process`` of billiard and of Python."""
+    import billiard.process
 
-    current_process().index = index
+    billiard.process.current_process().index = billiard.process._mproc.current_process().index = index
 
 
 def task_names(app: Any) -> set[str]:
