@@ -49,6 +49,7 @@ def serve(
     """Serve requests until the worker exits or sends an empty one. One without a context is a loader."""
     platform.enter_pool_process(lifeline)
     PoolProcess.index, PoolProcess.is_forked = index, is_forked
+    vars(multiprocessing.current_process())["index"] = index  # Celery's applications read it there.
     # A daemon process may not have children, but the called function may need to start processes.
     multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, args=[lifeline if is_forked else None], daemon=True).start()

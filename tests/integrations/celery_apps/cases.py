@@ -1,24 +1,17 @@
-"""What a client of `program.py` does. As a script, it runs scenes on one side and prints what it has seen."""
+"""What a client of `program.py` does, as cases whose outcomes the two sides compare."""
 
 # ruff: noqa: PLW0108 - a case builds its signatures when it runs
 
 import datetime as dt
 import decimal
 import itertools
-import json
 import os
-import signal
-import subprocess
-import sys
 import time
 import uuid
-from collections import Counter
-from contextlib import contextmanager, suppress
 
 import program as p
-import psutil
 from celery import VERSION, chain, chord, group
-from celery.result import AsyncResult, ResultSet
+from celery.result import AsyncResult
 from program import add, count, total, until
 
 IS_OURS = "FF_URL" in os.environ
@@ -65,6 +58,12 @@ def delayed(option):
     began = time.time()
     eta = dt.datetime.fromtimestamp(began + 0.6, dt.timezone(dt.timedelta(hours=-5)))
     return p.paced.apply_async(**{option: eta if option == "eta" else 0.5}).get(timeout=60) - began >= 0.5
+
+
+def naive_eta():
+    began = time.time()
+    eta = dt.datetime.fromtimestamp(began + 0.6, dt.UTC).replace(tzinfo=None)
+    return p.paced.apply_async(eta=eta).get(timeout=60) - began >= 0.5
 
 
 def rate():
@@ -169,6 +168,7 @@ CASES = {
     "wrong arguments": lambda: p.app.send_task("program.add", (2,)),
     "countdown": lambda: delayed("countdown"),
     "eta": lambda: delayed("eta"),
+    "eta without a zone": naive_eta,
     "rate_limit": rate,
     "eager": eager,
     "chain": lambda: chain(add.s(1, 1), add.s(2), add.s(3))(),
@@ -228,93 +228,3 @@ OF_PROCESSES = {
 }
 if VERSION[:2] < (5, 7):
     del OF_PROCESSES["exit"]  # Celery's own worker never reports it.
-
-
-@contextmanager
-def worker(*options):
-    if IS_OURS:
-        command = ["flowfabric", "worker", "program:ff", "--lease-ttl", "5s", *options]
-    else:
-        command = ["celery", "-A", "program", "worker", "--without-mingle", "--without-gossip"]
-    ready = count("worker", "worker_ready")
-    with (p.FOLDER / "worker.log").open("a") as log:
-        process = subprocess.Popen(
-            [sys.executable, "-m", *command], stdout=log, stderr=log, start_new_session=True
-        )
-    try:
-        until(lambda: count("worker", "worker_ready") > ready or process.poll() is not None)
-        assert process.poll() is None, (p.FOLDER / "worker.log").read_text()
-        yield process
-        process.terminate()
-        process.wait(60)
-    finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-
-
-def run_cases(names):
-    outcomes = {}
-    with worker():
-        for name, case in (CASES | (OF_PROCESSES if IN_PROCESSES else {})).items():
-            if name in names or not names:
-                p.sender.case = name
-                value = case()
-                outcomes[name] = outcome(value) if isinstance(value, (AsyncResult, ResultSet)) else value
-    return outcomes
-
-
-def has_ended(process):
-    with suppress(psutil.NoSuchProcess):
-        return process.status() == psutil.STATUS_ZOMBIE
-    return True
-
-
-def run_stops():
-    """A stopping worker waits for its task, and a killed one's tasks are left to the next."""
-    p.sender.case = "stopped"
-    with worker() as first:
-        stopped = after(p.gated.delay("stop"), "start")
-        first.terminate()
-        until(lambda: count("worker", "worker_shutting_down"))
-        (p.FOLDER / "stop").touch()
-        code = first.wait(60)
-    with worker() as second:
-        p.sender.case = "killed"
-        early = after(p.gated.delay("kill"), "start")
-        p.sender.case = "killed with acks_late"
-        late = after(p.gated_late.delay("kill"), "start")
-        pool = psutil.Process(second.pid).children(recursive=True)
-        os.killpg(second.pid, signal.SIGKILL)
-        second.wait()
-    until(lambda: all(map(has_ended, pool)))
-    time.sleep(0 if IS_OURS else 1.5)  # for Celery's visibility timeout
-    (p.FOLDER / "kill").touch()
-    with worker():
-        late = outcome(late)
-        early = outcome(early) if IS_OURS else early.state
-    return {"stopped": [code, outcome(stopped)], "killed": early, "killed with acks_late": late}
-
-
-def with_events(outcomes):
-    """Add the events of each case, which are those of its tasks and of all that they have sent."""
-    events, cases = p.events(), {}
-    for one in events:
-        known = (cases[other] for other in (one["id"], *one.get("relatives", ())) if other in cases)
-        if case := one.get("case") or next(known, None):
-            cases[one["id"]] = case
-    seen = {name: {"outcome": value, "events": Counter()} for name, value in outcomes.items()}
-    seen["worker"] = {"outcome": sorted({one["what"] for one in events if one["id"] == "worker"})}
-    for one in events:
-        if one["id"] in cases:
-            seen[cases[one["id"]]]["events"][one["what"]] += 1
-    return seen
-
-
-if __name__ == "__main__":
-    (p.FOLDER / "events").touch()
-    print(
-        json.dumps(with_events(run_stops() if sys.argv[1:] == ["stops"] else run_cases(sys.argv[1:]))),
-        flush=True,
-    )
-    os._exit(0)  # Celery's results unsubscribe when they are collected, and may hang then.

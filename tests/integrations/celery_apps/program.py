@@ -16,11 +16,18 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.worker.request import Request
 
 FOLDER = Path(os.environ["SIDE_FOLDER"])
+assert not (FOLDER / "no import").exists(), "a service that the import needs is down"
 
 app = Celery("program", broker=os.environ["SIDE_BROKER"], backend=os.environ["SIDE_BACKEND"])
 app.conf.update(
     worker_pool=os.environ["SIDE_POOL"],
-    worker_concurrency=2,
+    worker_concurrency=int(os.environ.get("SIDE_CONCURRENCY", "2")),
+    worker_max_tasks_per_child=int(os.environ.get("SIDE_TASKS_PER_CHILD", "0")) or None,
+    beat_schedule={
+        entry: {"task": "program.periodic", "args": [entry], "schedule": 2}
+        for entry in os.environ.get("SIDE_ENTRIES", "").split()
+    },
+    timezone="America/Chicago",
     worker_prefetch_multiplier=1,
     worker_proc_alive_timeout=60,
     task_queues={"celery": {}, "mail": {"exchange": "post", "routing_key": "letter"}},
@@ -304,6 +311,25 @@ def gated(name):
 @app.task(acks_late=True)
 def gated_late(name):
     return gated.run(name)
+
+
+@app.task(bind=True)
+def gated_retry(self, name, **options):
+    if not self.request.retries:
+        gated.run(name)
+        raise self.retry(countdown=0.1, **options)
+    return self.request.retries
+
+
+@app.task
+def periodic(entry):
+    record("beat", f"start {entry}")
+    (add.s(1, 1) | group(again.si(1), add.s(1)) | ends.s(entry)).delay()
+
+
+@app.task
+def ends(values, entry):
+    record("beat", f"end {entry}", values=values)
 
 
 @app.task

@@ -150,10 +150,10 @@ def import_for_tasks(app: Any) -> None:
 
 
 def publish_index(index: int | None) -> None:
-    """Give this pool process its index, for the ``current_process`` of billiard and of Python."""
-    import billiard.process
+    """Give this pool process the index that ``current_process_index`` returns."""
+    from billiard.process import current_process
 
-    billiard.process.current_process().index = billiard.process._mproc.current_process().index = index
+    current_process().index = index
 
 
 def task_names(app: Any) -> set[str]:
