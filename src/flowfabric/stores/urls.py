@@ -33,6 +33,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, cast
@@ -205,9 +206,8 @@ def missing_file(url: str) -> str | None:
 
 def has_open_file() -> bool:
     """Return whether this process has a SQLite store open, which a process forked now could never open."""
-    from flowfabric.stores.sqlite.lock import is_any_held
-
-    return is_any_held()
+    lock = sys.modules.get("flowfabric.stores.sqlite.lock")  # The driver would cost a worker memory.
+    return lock is not None and bool(lock.is_any_held())
 
 
 async def store_exists(url: str) -> bool:
