@@ -270,6 +270,18 @@ def test_a_task_that_had_stored_its_result_when_its_worker_died_keeps_it(app, ff
     assert (result.result, did, runs_of(ff, result)[0].state()) == (42, [], "completed")
 
 
+def test_a_chords_member_that_may_not_have_sent_the_body_keeps_its_result_and_fails_its_run(app, ff, did):
+    attach(app, ff)
+    job = app.define(name="job")(did.append)
+    [member] = chord([job.s("member")], job.s()).delay().parent.results
+    lose_lease(ff)
+    app.backend.store_result(member.id, "kept", "SUCCESS")
+    with ff.worker():
+        settled(ff)
+    [run] = ff.runs(state="failed")
+    assert (member.result, did, "body of its chord" in run.view().failure_reason) == ("kept", [], True)
+
+
 def test_a_task_that_a_stopping_worker_has_claimed_but_not_started_is_not_lost(app, ff, did):
     attach(app, ff)
     result = app.define(did.append).delay(1)
