@@ -53,7 +53,7 @@ def forking_pool(attachment: Attachment) -> Iterator[None]:
 
 def _import_for_pool(attachment: Attachment) -> None:
     """Import what each process would otherwise import for its first task and for its first message."""
-    import_module("flowfabric.integrations.celery.execution")
+    import_module("flowfabric.integrations.celery.service")
     with suppress(Exception):  # Whoever needs the part that fails reports the error.
         if not is_server(url := attachment.access.app.url):
             store_for(url)

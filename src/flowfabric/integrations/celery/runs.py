@@ -28,7 +28,7 @@ from flowfabric.handlers.exceptions import Retry, mark_logged, mark_reported
 from flowfabric.handlers.failures import Failure
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.control import EXPIRED, REVOKED, TERMINATED, request_of
-from flowfabric.integrations.celery.execution import End, Execution, Pool, Verdict
+from flowfabric.integrations.celery.execution import End, Execution, Verdict
 from flowfabric.integrations.celery.messages import Message, Progress
 from flowfabric.integrations.celery.sending import creation_of, delay_s_of, explaining_size, id_of
 from flowfabric.observability.logs import bind
@@ -40,6 +40,7 @@ from flowfabric.task.stored_errors.exceptions import summary
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
+    from flowfabric.integrations.celery.pool import Pool
 
 log = logging.getLogger("flowfabric.worker")
 

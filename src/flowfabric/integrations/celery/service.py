@@ -17,9 +17,9 @@ from flowfabric import errors
 from flowfabric.client.declared_settings import inside_on_start
 from flowfabric.contracts.limits import PRIORITY_MAX
 from flowfabric.integrations.celery import beat, settings, unsupported
-from flowfabric.integrations.celery.execution import Pool
 from flowfabric.integrations.celery.lifecycle import load_worker, start_pool
 from flowfabric.integrations.celery.messages import report_kind
+from flowfabric.integrations.celery.pool import Pool
 from flowfabric.integrations.celery.runs import RETRY_CATEGORY, WATCH_S, Runs, current_runs, deliver, report
 from flowfabric.integrations.celery.sending import require_supported
 from flowfabric.util.constants import DEFAULT_CONCURRENCY
