@@ -103,6 +103,8 @@ def send_canvases(gate):
 
 
 def outcomes_of(results):
+    for result in results.values():
+        until(result.ready)  # Celery's `get` may miss the notice of one of several results.
     return {name: outcome(result) for name, result in results.items()}
 
 

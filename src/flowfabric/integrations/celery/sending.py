@@ -168,7 +168,9 @@ def explaining_size(message: Message) -> Iterator[None]:
             f"The message for the task {message.headers['task']} is too large: it may have {error.rule}, but "
             f"has {error.value.strip('<>')}. Send it with Celery's option compression, or give the "
             "FlowFabric app the codec Offload.",
-            **error.details,
+            field=error.field,
+            value=error.value,
+            rule=error.rule,
         ) from None
 
 
