@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -26,29 +26,26 @@ log = logging.getLogger("flowfabric.worker")
 def forking_pool(attachment: Attachment) -> Iterator[None]:
     """Load the tasks. If Celery would fork, fork the block's pool processes from a copy of this process."""
     load_worker(attachment)
-    if sys.platform != "linux" or not settings.is_forked(attachment):
-        yield
-        return
-    from flowfabric.task.process_template import Template  # noqa: PLC0415 - Windows cannot import it
+    with ExitStack() as stack:
+        if sys.platform == "linux" and settings.is_forked(attachment):
+            from flowfabric.task.process_template import Template  # noqa: PLC0415 - Windows cannot import it
 
-    _import_for_pool(attachment)
-    with closing(Template()) as template:
-        # The fork has closed a store that a message had opened, but not one that the program has started.
-        if has_open_file():
-            template.close()
-            warn(
-                log,
-                Code.SETTING_IGNORED,
-                "pool processes are spawned instead of forked, because a SQLite store is open, which a "
-                "forked process could not use",
-                "Do not start an app while its module is imported",
-            )
-        else:
-            attachment.worker.fork = template.fork
-        try:
-            yield
-        finally:
-            attachment.worker.fork = None
+            _import_for_pool(attachment)
+            stack.callback((template := Template()).close)
+            # The fork has closed a store that a message had opened, but not one that the program has started.
+            if has_open_file():
+                stack.close()
+                warn(
+                    log,
+                    Code.SETTING_IGNORED,
+                    "pool processes are spawned instead of forked, because a SQLite store is open, which a "
+                    "forked process could not use",
+                    "Do not start an app while its module is imported",
+                )
+            else:
+                attachment.worker.fork = template.fork
+                stack.callback(setattr, attachment.worker, "fork", None)
+        yield
 
 
 def _import_for_pool(attachment: Attachment) -> None:
