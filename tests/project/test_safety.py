@@ -97,8 +97,8 @@ def test_only_the_process_pool_has_pipes_that_pickle() -> None:
         for path in sources_with("multiprocessing")
         if "multiprocessing" in imported(ast.parse(path.read_text(encoding="utf-8")))
     ]
-    for name in ("processes", "process_main", "process_pickling", "process_template"):
-        users.remove(ROOT / "src" / "flowfabric" / "task" / f"{name}.py")
+    for name in ("task/processes", "task/process_main", "task/process_pickling", "util/platform/template"):
+        users.remove(ROOT / "src" / "flowfabric" / f"{name}.py")
     lines = [line.strip() for path in users for line in path.read_text(encoding="utf-8").splitlines()]
     assert {line for line in lines if "multiprocessing" in line and not line.startswith("#")} == {
         "from multiprocessing import active_children, parent_process",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import inspect
 import multiprocessing
 import os
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.frameworks import django
 from flowfabric.frameworks.sentry import fork_scopes
+from flowfabric.frameworks.telemetry import flush_telemetry
 from flowfabric.observability.process_logs import SentRecord
 from flowfabric.reruns.sync.contexts import isolated_context
 from flowfabric.task.process_pickling import SentError, dumps
@@ -38,21 +40,14 @@ UNGUARDED_EXIT: Final = 78
 """The exit code of a process whose import of the main script has tried to start a pool process."""
 
 
-def serve(
-    pipe: Connection,
-    lifeline: Connection,
-    index: int,
-    preparations: list[Callable[[], None]],
-    *,
-    is_forked: bool = False,
-) -> None:
+def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list[Callable[[], None]]) -> None:
     """Serve requests until the worker exits or sends an empty one. One without a context is a loader."""
     platform.enter_pool_process(lifeline)
-    PoolProcess.index, PoolProcess.is_forked = index, is_forked
+    PoolProcess.index = index
     vars(multiprocessing.current_process())["index"] = index  # Celery's applications read it there.
     # A daemon process may not have children, but the called function may need to start processes.
     multiprocessing.current_process().daemon = False
-    threading.Thread(target=_end_with_worker, args=[lifeline if is_forked else None], daemon=True).start()
+    threading.Thread(target=_end_with_worker, args=[lifeline], daemon=True).start()
     with default_signals_in_children(), suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
             if not (call_context := pipe.recv_bytes()):
@@ -67,15 +62,27 @@ def serve(
             del function  # Its arguments may be large.
 
 
+def serve_forked(pipe: Connection, lifeline: Connection, index: int) -> None:
+    """Serve requests in a child of the template, which has inherited all that its worker had loaded."""
+    PoolProcess.is_forked, multiprocessing.current_process().name = True, NAME
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()  # Python reseeds only its own generator, so all would draw the same numbers.
+    try:
+        serve(pipe, lifeline, index, [])
+    finally:
+        atexit._run_exitfuncs()  # noqa: SLF001 - a forked process skips them, and there is no public way
+        flush_telemetry()
+
+
 def exit_if_importing_main() -> None:
     """End a pool process that is still importing the main script, because every further one would too."""
     if multiprocessing.current_process().name == NAME and multiprocessing.parent_process() is None:
         os._exit(UNGUARDED_EXIT)
 
 
-def _end_with_worker(lifeline: Connection | None) -> None:
-    """Exit once the worker has. A process whose parent is not the worker waits for its lifeline to close."""
-    if lifeline is not None:
+def _end_with_worker(lifeline: Connection) -> None:
+    """Exit once the worker has. A forked process waits for its lifeline, since its parent is a template."""
+    if PoolProcess.is_forked:
         lifeline.poll(None)
     elif worker := multiprocessing.parent_process():
         # Joining alone would also wait for the processes that the worker has forked, which share its pipe.

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import logging
-import sys
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 from flowfabric.integrations.celery import internals, settings
 from flowfabric.integrations.celery.lifecycle import load_worker
 from flowfabric.stores.urls import has_open_file, is_server, store_for
+from flowfabric.task.process_main import serve_forked
+from flowfabric.util import platform
+from flowfabric.util.forks import close_in_children
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -26,26 +28,28 @@ log = logging.getLogger("flowfabric.worker")
 def forking_pool(attachment: Attachment) -> Iterator[None]:
     """Load the tasks. If Celery would fork, fork the block's pool processes from a copy of this process."""
     load_worker(attachment)
-    with ExitStack() as stack:
-        if sys.platform == "linux" and settings.is_forked(attachment):
-            from flowfabric.task.process_template import Template  # noqa: PLC0415 - Windows cannot import it
-
-            _import_for_pool(attachment)
-            stack.callback((template := Template()).close)
-            # The fork has closed a store that a message had opened, but not one that the program has started.
-            if has_open_file():
-                stack.close()
-                warn(
-                    log,
-                    Code.SETTING_IGNORED,
-                    "pool processes are spawned instead of forked, because a SQLite store is open, which a "
-                    "forked process could not use",
-                    "Do not start an app while its module is imported",
-                )
-            else:
-                attachment.worker.fork = template.fork
-                stack.callback(setattr, attachment.worker, "fork", None)
+    template = None
+    if settings.is_forked(attachment):
+        _import_for_pool(attachment)
+        template = platform.fork_template(serve_forked, close_in_children)
+    # The fork has closed a store that a message had opened, but not one that the program has started.
+    if template is not None and has_open_file():
+        template.close()
+        template = None
+        warn(
+            log,
+            Code.SETTING_IGNORED,
+            "pool processes are spawned instead of forked, because a SQLite store is open, which a forked "
+            "process could not use",
+            "Do not start an app while its module is imported",
+        )
+    attachment.worker.fork = template and template.fork
+    try:
         yield
+    finally:
+        attachment.worker.fork = None
+        if template is not None:
+            template.close()
 
 
 def _import_for_pool(attachment: Attachment) -> None:

@@ -1,6 +1,6 @@
 """Everything that differs by operating system. No other module asks which system it runs on.
 
-``posix`` and ``windows`` have the same names, and ``posix`` documents them.
+``posix`` and ``windows`` have the same names, and ``posix`` documents them. Only Linux uses ``template``.
 """
 
 import sys

@@ -27,13 +27,12 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.frameworks.telemetry import flush_telemetry
-from flowfabric.task.process_main import NAME, serve
-from flowfabric.util import platform
-from flowfabric.util.forks import close_in_children
-
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from multiprocessing.process import BaseProcess
+
+    Serve = Callable[[Connection, Connection, int], None]
+    Hide = Callable[[int], None]
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -45,9 +44,9 @@ _NUMBER_BYTES: Final = 32
 
 
 class Template:
-    """The worker's handle to the template. Creating it forks this process."""
+    """The worker's handle to the template. Creating it forks this process; see ``fork_template``."""
 
-    def __init__(self) -> None:
+    def __init__(self, serve: Serve, close_in_children: Hide) -> None:
         self._requests, far_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._requests.setblocking(True)  # noqa: FBT003 - the app may have set a default timeout
         far_end.setblocking(True)  # noqa: FBT003
@@ -57,17 +56,13 @@ class Template:
             with suppress(AttributeError, OSError, ValueError):  # Each copy would write the buffer again.
                 stream.flush()
         gc.freeze()  # A collection would write to the pages that the processes share.
-        blocked = platform.block_stop_signals()  # They stay blocked in the template.
-        try:
-            with far_end:
-                self._pid = _fork()
-                if not self._pid:
-                    try:
-                        _serve_forks(far_end)
-                    finally:
-                        os._exit(0)
-        finally:
-            platform.unblock_signals(blocked)
+        with far_end:
+            self._pid = _fork()
+            if not self._pid:
+                try:
+                    _serve_forks(far_end, serve, close_in_children)
+                finally:
+                    os._exit(0)
 
     def fork(self, pipe: Connection, lifeline: Connection, index: int) -> ForkedProcess | None:
         """Start a pool process, or return None if the template has ended, so that the caller spawns one.
@@ -145,11 +140,16 @@ def _fork() -> int:
         return os.fork()
 
 
-# Code that runs in the template and its children
+# Code that runs in the template
 
 
-def _serve_forks(requests: socket.socket) -> None:
+def _serve_forks(requests: socket.socket, serve: Serve, close_in_children: Hide) -> None:
     """Fork a process for each request, until the worker has gone."""
+
+    def run(pipe: Connection, lifeline: Connection, index: int, status: Connection) -> None:
+        close_in_children(status.fileno())
+        serve(pipe, lifeline, index)
+
     # The worker runs these. In a child, they would remove the worker's temporary folders and pid files.
     atexit._clear()  # noqa: SLF001 - there is no public way
     close_in_children(requests.fileno())
@@ -172,7 +172,7 @@ def _serve_forks(requests: socket.socket) -> None:
         pipe, lifeline, status = ends
         # Unlike `os.fork`, this runs the hooks with which libraries such as kombu drop their connections.
         arguments = pipe, lifeline, int(index), status
-        child = multiprocessing.get_context("fork").Process(target=_run, args=arguments, name=NAME)
+        child = multiprocessing.get_context("fork").Process(target=run, args=arguments)
         try:
             with pipe, lifeline:
                 child.start()
@@ -183,14 +183,3 @@ def _serve_forks(requests: socket.socket) -> None:
             children[child] = status
             close_in_children(status.fileno())
             requests.send(b"%d" % (child.pid or 0))
-
-
-def _run(pipe: Connection, lifeline: Connection, index: int, status: Connection) -> None:
-    close_in_children(status.fileno())
-    if numpy_random := sys.modules.get("numpy.random"):
-        numpy_random.seed()  # Python reseeds only its own generator, so all would draw the same numbers.
-    try:
-        serve(pipe, lifeline, index, [], is_forked=True)
-    finally:
-        atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way
-        flush_telemetry()
