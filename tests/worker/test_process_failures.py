@@ -50,6 +50,11 @@ def register(app, double):
     async def with_step(task: Task, number: int):
         return await task.with_options(process=True).step("double", double, number)
 
+    @app.handler(name="two steps", retries=0)
+    async def with_two_steps(task: Task, number: int):
+        apart = task.with_options(process=True)
+        return max(await asyncio.gather(apart.step("a", double, number), apart.step("b", double, 1)))
+
     @app.handler(name="sync step", retries=0)
     def with_sync_step(task: SyncTask, number: int):
         return task.with_options(process=True).step("double", double, number)
@@ -65,6 +70,7 @@ async def tried(tmp_path, times):
         ("whole", "raise ConnectionError('no secrets')", "ConnectionError: no secrets"),
         ("whole", "os._exit(3)", "exit code 3"),
         ("step", "raise SystemExit('no secrets')", "no secrets"),
+        ("two steps", "raise OSError('no disk')", "no disk"),
         ("sync step", "import removed_library", "removed_library"),
     ],
 )
@@ -78,7 +84,8 @@ async def test_the_run_waits_in_the_queue_and_others_go_on(
         run = await app.submit(kind, 21)
         await tried(tmp_path, 3)
         await (await app.submit("other", str(tmp_path / "note"))).result()
-        assert (await run.state(), await app.runs(failing=True).count()) == ("waiting", 0)
+        await until(app.runs(kind=kind, state="waiting").count)
+        assert not await app.runs(failing=True).count()
         (tmp_path / "down").unlink()
         assert await run.result() == 42
     attempts = await app.engine.execute(ListAttemptsArgs(execution_id=run.execution_id))
@@ -119,6 +126,19 @@ async def test_a_step_waits_on_its_worker_instead_of_interrupting_another(app, d
         (tmp_path / "down").unlink()
         may_end.set()
         assert (await run.result(), charges) == (8, ["charged"])
+
+
+async def test_a_step_that_has_not_begun_spends_no_reservation(app, double, tmp_path):
+    @app.handler(limits={"tokens": 150})
+    async def paid(task: Task):
+        async with task.reserve(tokens=100):
+            return await task.with_options(process=True).step("double", double, 4)
+
+    async with working(app):
+        run = await app.submit(paid)
+        await tried(tmp_path, 2)
+        (tmp_path / "down").unlink()
+        assert await run.result() == 8
 
 
 async def test_a_simulation_fails_the_call_because_it_has_no_other_worker(app, double):

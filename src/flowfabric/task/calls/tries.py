@@ -50,10 +50,11 @@ from flowfabric.task.calls.step_warnings import warn_of_late_success
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import Cleanup, is_out_of_budget, leaves
 from flowfabric.task.journal.journal import JournalCall, waits_label
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout, timer_key
 from flowfabric.task.journal.step_values import coded_step_bytes
-from flowfabric.task.leases.lease import Stop
+from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.leases.shields import CHECK_S
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
@@ -72,6 +73,8 @@ Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A function that calls a step's function in a thread other than the event loop's."""
 
 
+HAND_OVER_CHECK_S: Final = 0.2
+"""How often a step without a process looks whether the other steps of its run have ended."""
 NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Undecodable, Unencodable)
 TRIES_KEPT: Final = 20
 """The number of entries for the failed tries of a step with ``omits_tries``. The last is the latest try."""
@@ -565,11 +568,8 @@ async def call_in_process(
     call = functools.partial(pool.call, function, timeout_ms, in_trace, carried, on_log, step_key=step_key)
     kinds, wait = frozenset({lease.claim.execution_kind}), lease.pool_wait or PoolWait()
     while (answer := await call(wait=wait, run=lease, kinds=kinds)).pause is not None:
-        # Another worker may have a process. But returning the run would repeat its other running steps.
-        if len(lease.steps) <= is_step:
-            lease.stop(Stop.HAND_OVER)
         with wait.waiting():
-            await asyncio.shield(answer.pause)
+            await _wait_or_hand_over(lease, answer.pause)
     await journal.leased.report_pool_wait()
     if records_usage:
         usage_key = attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS))
@@ -577,6 +577,24 @@ async def call_in_process(
     if answer.error is not None:
         raise answer.error
     return answer.value
+
+
+async def _wait_or_hand_over(lease: Lease, pause: asyncio.Task[None]) -> None:
+    """Wait until a process has loaded, but return the run to the queue as soon as that costs nothing.
+
+    It would repeat a step that has begun, and an open reservation would count as spent.
+    """
+    if enclosing_reservations.get():
+        await asyncio.shield(pause)
+        return
+    lease.unloaded_calls += 1
+    try:
+        while not pause.done():
+            if len(lease.steps) <= lease.unloaded_calls:
+                lease.stop(Stop.HAND_OVER)
+            await asyncio.wait([pause], timeout=HAND_OVER_CHECK_S)
+    finally:
+        lease.unloaded_calls -= 1
 
 
 def step_on_stack(frame: FrameType | None) -> str | None:

@@ -197,6 +197,7 @@ class Lease:
         has_lost_writes: whether the store has refused the lease because a failover has lost one of them.
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
+        unloaded_calls: the number of calls that have not begun, because their process could not load.
         shields: the running shielded steps, or None before the first one.
         left_steps: the shielded steps of a handler that has ended without completing the run, if it has any.
         has_registered: whether that handler has a compensation, so that a rollback re-runs it.
@@ -222,7 +223,7 @@ class Lease:
     is_rehearsal = is_waiting = precedes_retry = was_cancelled = has_run_ended = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
-    paused_ms = 0
+    paused_ms = unloaded_calls = 0
     logs: LogBuffer | None = None
     shields: Shields | None = None
     left_steps: LeftSteps | None = None
