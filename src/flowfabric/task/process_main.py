@@ -114,14 +114,14 @@ def _unpickled(request: bytes) -> partial[Any] | BaseException:
 def _answer(
     pipe: Connection, function: partial[Any] | BaseException, call_context: bytes, began_s: float
 ) -> None:
-    """Serve one call: report that it is starting, then send its log records and its outcome."""
+    """Serve one call: report that it is starting, then send its log records, its waits and its outcome."""
     sending, is_answered = threading.RLock(), False
 
-    def send_record(record: SentRecord) -> None:
+    def send(message: SentRecord | bool) -> None:  # noqa: FBT001 - it is a message
         # The lock is needed because any thread may log, even a thread that outlives the call.
         with sending:
             if not is_answered:
-                pipe.send(record)
+                pipe.send(message)
 
     with ExitStack() as stack:
         try:
@@ -130,14 +130,14 @@ def _answer(
                     raise function
                 fork_scopes()
                 logs, in_trace, carried, locale, PoolCall.step_key = ForkingPickler.loads(call_context)
-                PoolCall.is_running = True
+                PoolCall.is_running, PoolCall.report_wait = True, send
                 django.activate_locale(locale)
                 stack.enter_context(in_trace())
                 for sent in carried:
                     sent.set()
             finally:
                 pipe.send(None)
-            with logs.applied(send_record):
+            with logs.applied(send):
                 stack.callback(django.close_connections)
                 value = function()
                 if inspect.iscoroutine(value):

@@ -34,10 +34,13 @@ class PoolCall:
 
     Attributes:
         step_key: the key of the step, or None for a handler's body.
+        report_wait: a function that tells the worker whether the call is waiting for the store. The call's
+            timeout does not run meanwhile.
     """
 
     is_running = False
     step_key: str | None = None
+    report_wait: Callable[[bool], None] | None = None
 
 
 @contextmanager

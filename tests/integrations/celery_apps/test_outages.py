@@ -7,8 +7,9 @@ from celery import chord
 from celery.exceptions import OperationalError
 
 from flowfabric import errors
-from flowfabric.contracts import CreateExecutionArgs
+from flowfabric.contracts import CreateExecutionArgs, RevokeLeaseArgs
 from flowfabric.integrations.celery import attach, store_calls
+from tests.integrations.celery_apps.workers import worker
 from tests.support.polling import block_until
 
 pytestmark = pytest.mark.slow
@@ -87,7 +88,8 @@ def test_it_fails_with_retry_false_or_once_a_lasting_error_has_lasted(
     assert (type(result.result), len(faults)) == (OperationalError, 19)
 
 
-def test_a_thread_stops_waiting_when_its_worker_has_stopped(app, ff, faults):
+@pytest.mark.parametrize("end", ["drain", "lost lease"])
+def test_a_thread_stops_waiting_when_its_lease_ends(app, ff, faults, end):
     attach(app, ff)
     has_ended = threading.Event()
 
@@ -100,9 +102,52 @@ def test_a_thread_stops_waiting_when_its_worker_has_stopped(app, ff, faults):
 
     job.delay()
     faults += [errors.StoreUnreachable()] * 1_000_000
-    with ff.worker(drain_timeout_s=0):
+    with ff.worker(lease_ttl_ms=1_000) as running:
+        running.deadline._drain_timeout_s = 1  # The default, which running tasks postpone, is longer.
         block_until(lambda: len(faults) < 999_990)
+        if end == "lost lease":
+            [run] = ff.runs(kind="job")
+            ff.engine.execute(RevokeLeaseArgs(execution_id=run.execution_id, reason="a test"))
+            assert has_ended.wait(10)
     assert has_ended.wait(10)
+
+
+DOWN = """
+from flowfabric import errors
+from flowfabric.integrations.access import AppAccess
+
+def refuse_for(seconds):
+    call, until = AppAccess.call, time.monotonic() + seconds
+
+    def refuse(*args):
+        Path("waits").touch()
+        if time.monotonic() < until:
+            raise errors.StoreUnreachable
+        return call(*args)
+
+    AppAccess.call = refuse
+"""
+
+
+@pytest.mark.subprocess
+@pytest.mark.realtime
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+def test_the_wait_stops_the_clock_of_a_time_limit(tmp_path, limit):
+    with worker(tmp_path, DOWN) as running:
+        running.send("[refuse_for(3), app.send_task('next'), time.sleep(60)]", **{limit: 2})
+        [run] = block_until(lambda: list(running.ff.runs(state="failed")))
+        assert "TimeLimitExceeded" in run.view().failure_reason
+        assert running.ff.runs(kind="next").count() == 1
+
+
+@pytest.mark.subprocess
+@pytest.mark.realtime
+def test_a_waiting_process_does_not_postpone_the_drain(tmp_path):
+    code = "import flowfabric.worker.worker as w\nD = w.ShutdownDeadline\nw.ShutdownDeadline = lambda _: D(1)"
+    with worker(tmp_path, DOWN + code) as running:
+        running.send("[refuse_for(600), app.send_task('next')]")
+        block_until((tmp_path / "waits").exists)
+        assert running.stop() == 0
 
 
 def test_a_tasks_message_is_accepted_work_for_a_full_store(app, ff, monkeypatch):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -12,7 +11,6 @@ from celery import exceptions
 from flowfabric.frameworks.django import call_and_close
 from flowfabric.integrations.celery.control import as_worker
 from flowfabric.integrations.celery.lifecycle import load_process
-from flowfabric.integrations.celery.store_calls import Caller, current_caller
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.stored_errors.exceptions import summary
@@ -23,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.integrations.celery.attachment import Attachment
-    from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.process_failures import LoadFailures
 
 R = TypeVar("R")
@@ -48,7 +45,6 @@ class Pool:
     ) -> None:
         self.attachment, self.size, self.in_processes = attachment, size, in_processes
         self.processes, self._max_runs = ProcessPool(), max_runs
-        self._is_closed = threading.Event()
         self.kinds = frozenset[str](attachment.celery.tasks)
         worker = attachment.worker
         self.loader = partial(load_process, attachment.home, worker.log_form, worker.log_level)
@@ -75,14 +71,9 @@ class Pool:
 
     async def close(self) -> None:
         """End the processes and the idle threads."""
-        self._is_closed.set()
         self.threads.close(waits=False, cancels=True)
         self._chores.close(waits=False, cancels=True)
         await self.processes.retire()
-
-    def work_for(self, leased: LeasedEngine) -> None:
-        """Let the messages that are sent in this context wait for the store, until the pool is closed."""
-        current_caller.set(Caller(leased.submitter_id, self._is_closed))
 
     async def chore(self, function: Callable[..., R], *args: Any) -> R:
         """Call Celery's code in a thread, as its worker's main process would. It may block."""

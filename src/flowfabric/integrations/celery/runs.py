@@ -31,6 +31,7 @@ from flowfabric.integrations.celery.control import EXPIRED, REVOKED, TERMINATED,
 from flowfabric.integrations.celery.execution import End, Execution, Verdict
 from flowfabric.integrations.celery.messages import Message, Progress
 from flowfabric.integrations.celery.sending import creation_of, delay_s_of, explaining_size, id_of
+from flowfabric.integrations.celery.store_calls import Caller, current_caller
 from flowfabric.observability.logs import bind
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.calls.backoff import HINT_MS_MAX
@@ -173,7 +174,8 @@ class Runs:
             return  # An older server, which does not know the category, has stored this hook.
         view = await self._app.run(failure.execution_id).view()
         if failure.generation in (None, view.generation):
-            self.pool.work_for(leased_engine())
+            lease = leased_engine().lease
+            current_caller.set(Caller(lease.claim.execution_id, lease))  # It may send errbacks.
             await self.pool.chore(self._report, failure)
 
     def _report(self, failure: Failure[Message]) -> None:

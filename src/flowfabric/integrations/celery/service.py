@@ -143,7 +143,9 @@ class Service:
                 await asyncio.sleep(WATCH_S)
                 if deadline.drained_at < math.inf:
                     _ = self._announce_shutdown()  # `stop` waits for it.
-                if self._waits_without_limit and self._runs.running:
+                # A task that waits for the store could keep a stopping worker for ever.
+                is_working = any(not one.caller.wait.is_waiting for one in self._runs.running)
+                if self._waits_without_limit and is_working:
                     deadline.postpone()
 
     def _announce_shutdown(self) -> asyncio.Task[Any]:

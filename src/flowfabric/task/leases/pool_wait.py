@@ -30,6 +30,11 @@ class PoolWait:
         total_s, since = self._reading
         return int(1_000 * (total_s if since is None else total_s + time.monotonic() - since))
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the stopwatch is running."""
+        return self._reading[1] is not None
+
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Count one more call as waiting during the block."""
