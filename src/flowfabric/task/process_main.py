@@ -115,9 +115,11 @@ def _answer(
     pipe: Connection, function: partial[Any] | BaseException, call_context: bytes, began_s: float
 ) -> None:
     """Serve one call: report that it is starting, then send its log records, its waits and its outcome."""
-    sending, is_answered = threading.RLock(), False
+    sending, is_answered, pid = threading.RLock(), False, os.getpid()
 
     def send(message: SentRecord | bool) -> None:  # noqa: FBT001 - it is a message
+        if os.getpid() != pid:
+            return  # The call has forked this process, which must not write to its parent's pipe.
         # The lock is needed because any thread may log, even a thread that outlives the call.
         with sending:
             if not is_answered:

@@ -507,3 +507,14 @@ def test_an_error_in_throws_has_a_category_and_an_outcome_of_its_own(app):
     for outcome in ("expected_error", "failed"):
         labels = {"kind": "job", "outcome": outcome}
         assert metrics.registry.get_sample_value("ff_execution_ended_total", labels) == 1
+
+
+def test_a_list_in_throws_breaks_no_retry(app, ff):
+    attach(app, ff)
+
+    @app.define(bind=True, throws=[KeyError])
+    def job(self):
+        return self.request.retries or self.retry(countdown=0)
+
+    with ff.worker():
+        assert ended(job.delay()) == 1

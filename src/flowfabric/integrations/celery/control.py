@@ -144,7 +144,7 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
 
 
 @contextmanager
-def as_worker(app: Any) -> Iterator[None]:
+def running_celery(app: Any) -> Iterator[None]:
     """Run Celery's code as its worker would, and then store the revocations of failed chords' bodies."""
     token = _deferred.set(task_ids := set[str]())
     try:

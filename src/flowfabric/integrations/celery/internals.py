@@ -273,7 +273,8 @@ def trace(app: Any, name: str, context: dict[str, Any], hostname: str) -> Traced
     value, info, runtime_s, text = trace_task(task, *arguments, app=app, hostname=hostname)
     if not info:
         return Traced(0, text, runtime_s)
-    return Traced(1, value, runtime_s, isinstance(info.retval, task.throws or ()))
+    throws = tuple(task.throws) if isinstance(task.throws, (list, set)) else task.throws or ()
+    return Traced(1, value, runtime_s, isinstance(info.retval, throws))
 
 
 def info_of(error: BaseException) -> Any:

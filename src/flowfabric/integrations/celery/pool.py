@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from celery import exceptions
 
 from flowfabric.frameworks.django import call_and_close
-from flowfabric.integrations.celery.control import as_worker
+from flowfabric.integrations.celery.control import running_celery
 from flowfabric.integrations.celery.lifecycle import load_process
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.processes import ProcessPool
@@ -79,7 +79,7 @@ class Pool:
         """Call Celery's code in a thread, as its worker's main process would. It may block."""
 
         def call() -> R:
-            with as_worker(self.attachment.celery):
+            with running_celery(self.attachment.celery):
                 return call_and_close(function, *args)
 
         return await self._chores.run(call)

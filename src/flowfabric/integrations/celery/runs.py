@@ -96,10 +96,13 @@ class Runs:
         leased, messages = execution.leased, execution.held.messages
         if end.verdict is Verdict.UNSTARTED:
             await _put_back(leased)
-        retry, following, delay_s = leased.lease.claim.retry_count + (not end.is_expected), None, 0.0
+        is_poll, following, delay_s = end.verdict is Verdict.POLLED, None, 0.0
+        retry = leased.lease.claim.retry_count + (0 if is_poll else 1)
         if end.verdict is Verdict.REQUEUED:
             following = replace(progress, retry=retry, is_redelivered=True)
-        elif end.verdict is Verdict.RETRIED and (retries := list(filter(execution.held.is_retry, messages))):
+        elif (is_poll or end.verdict is Verdict.RETRIED) and (
+            retries := list(filter(execution.held.is_retry, messages))
+        ):
             candidate = progress.retried(first, retries[-1], retry)
             if self._fits_same_run(leased, message, retries[-1], candidate):
                 following, delay_s = candidate, delay_s_of(retries[-1])
@@ -114,7 +117,7 @@ class Runs:
         if following is not None:
             await self._require_unrevoked(leased, message)
             await _send(leased, _note(leased, following))
-            if end.is_expected:
+            if is_poll:
                 await _put_back(leased, await leased.now() + round(delay_s * 1_000))
             text = str(end.error) if end.verdict is Verdict.RETRIED else f"requeued after {end.error!r}"
             mark_logged(error := Retry(text, category=RETRY_CATEGORY, after=delay_s), end.traceback or text)
