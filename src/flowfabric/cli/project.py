@@ -83,7 +83,8 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
         )
     if "app" in given:
         arguments.app = name
-    given.setdefault("url", app.url)
+    if "url" not in given:
+        arguments.url, arguments.has_project_url = app.url, True
     arguments.password_function = app._password  # noqa: SLF001
     given.setdefault("namespace", app.namespace)
 

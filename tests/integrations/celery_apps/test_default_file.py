@@ -5,9 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from celery.exceptions import ImproperlyConfigured
 
-from flowfabric import sync
+from flowfabric import errors, sync
 from flowfabric.integrations.access import access_to
 from flowfabric.integrations.celery import attach
 
@@ -42,14 +41,14 @@ def attached(app, tmp_path, monkeypatch):
     ids=str,
 )
 def test_an_app_with_a_broker_on_another_host_creates_no_file(attached, tmp_path, broker):
-    with pytest.raises(ImproperlyConfigured, match="FF_URL") as refusal:
+    with pytest.raises(errors.InvalidInput, match="FF_URL") as refusal:
         attached(broker).submit("job")
     assert (list(tmp_path.iterdir()), "secret" in str(refusal.value)) == ([], False)
 
 
 def test_a_message_is_refused_likewise(app, attached):
     attached(REMOTE)
-    with pytest.raises(ImproperlyConfigured, match="FF_URL"):
+    with pytest.raises(errors.InvalidInput, match="FF_URL"):
         app.send_task("job")
 
 
@@ -64,6 +63,9 @@ def test_a_message_is_refused_likewise(app, attached):
         "redis://[::1]:6379/0",
         "redis+socket:///run/redis.sock",
         "sqla+sqlite:///broker.db",
+        "redis://0.0.0.0/0",
+        "redis://redis.localhost/0",
+        "sqs://key:secret@localhost:4566",
         "own host",
         "existing file",
     ],
@@ -115,6 +117,13 @@ def run(folder, code, *words):
 def test_a_worker_is_refused_before_it_creates_the_file(tmp_path):
     done = run(tmp_path, APP.format(broker=REMOTE, options=""), "flowfabric", "worker", "shop:ff")
     assert (done.returncode > 0, "FF_URL" in done.stderr, list(tmp_path.glob("*.db*"))) == (True, True, [])
+
+
+@pytest.mark.subprocess
+def test_a_workers_flag_chooses_the_file(tmp_path):
+    flags = "--url", "sqlite:///flowfabric.db", "--max-idle", "0s"
+    done = run(tmp_path, APP.format(broker=REMOTE, options=""), "flowfabric", "worker", "shop:ff", *flags)
+    assert (done.returncode, "default_store_used" in done.stderr) == (0, False)
 
 
 @pytest.mark.subprocess

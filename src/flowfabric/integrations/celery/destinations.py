@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import signals
-from celery.exceptions import ImproperlyConfigured
 
+from flowfabric.errors import InvalidInput
 from flowfabric.integrations.celery import internals
 from flowfabric.task.process_setup import PoolProcess
 from flowfabric.util.addresses import is_loopback
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric")
 
 _HOSTED_TRANSPORTS: Final = ("sqs", "gcpubsub", "azureservicebus", "azurestoragequeues")
-"""The brokers that are on another host although their URLs may name none."""
+"""The brokers that are on another host if their URLs name none."""
 
 
 def check_default_file(attachment: Attachment, *, warns: bool) -> None:
     """Name the default file as the tasks' destination.
 
     Raises:
-        ImproperlyConfigured: the file does not exist, and the app's broker is on another host.
+        InvalidInput: the file does not exist, and the app's broker is on another host.
     """
     path = Path(DEFAULT_URL.removeprefix("sqlite:///")).absolute()
     if not path.exists() and _has_remote_broker(attachment.celery):
-        raise ImproperlyConfigured(
+        raise InvalidInput(
             "Celery's broker is on another host, but FF_URL is not set, so the tasks would go into a file "
             f"that only this host reads. Set FF_URL to the workers' store, or to {DEFAULT_URL} for that file."
         )
@@ -45,8 +45,10 @@ def check_default_file(attachment: Attachment, *, warns: bool) -> None:
 
 def _has_remote_broker(app: Any) -> bool:
     transport, host = internals.broker_address(app)
-    is_here = not host or host.lower() == socket.gethostname().lower() or is_loopback(host)
-    return transport.lower() in _HOSTED_TRANSPORTS or not is_here
+    if not (host := host.lower()):
+        return transport.lower() in _HOSTED_TRANSPORTS
+    own_names = socket.gethostname().lower(), "0.0.0.0"  # noqa: S104 - nothing is bound
+    return not (host in own_names or host.endswith(".localhost") or is_loopback(host))
 
 
 def warn_celerys_workers(attachment: Attachment) -> None:
