@@ -102,7 +102,8 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     if arguments.verb in ("worker", "dev") and not more_lanes <= lanes:
         with applied_settings(probe := copy(arguments)):
             if not probe.settings.value("lanes"):
-                variables["FF_WORKER_LANES"] = ",".join(sorted(lanes | more_lanes))
+                added = [lane for one in app._extensions.values() for lane in one.lanes()]  # noqa: SLF001
+                variables["FF_WORKER_LANES"] = ",".join(dict.fromkeys([*added, *sorted(lanes | more_lanes)]))
     if arguments.verb == "dev":
         variables["PYTHONPATH"] = os.pathsep.join(sys.path)
     with exported(variables):

@@ -158,6 +158,14 @@ def close_connections() -> None:
         _close(connection)
 
 
+def close_pools() -> None:
+    """Close psycopg's connection pools before a fork, because the children would share their sockets."""
+    if is_django_ready():
+        for connection in import_module("django.db").connections.all():
+            if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
+                connection.close_pool()
+
+
 def close_broken_connections() -> None:
     """Close those of this thread's connections that no longer work, so that Django opens new ones."""
     for connection in _idle_connections():

@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 from tests.integrations.celery_apps.workers import COMMAND, has_ended, worker
+from tests.support import postgres
 from tests.support.polling import block_until
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.posix("fork")]
@@ -52,11 +53,37 @@ def test_a_task_can_send_although_the_worker_has_opened_its_file_before(tmp_path
     assert ("spawned instead of forked" in running.log()) is (FORKS and not is_forked)
 
 
-def test_the_projects_manage_py_forks_too(tmp_path):
-    (tmp_path / "settings.py").write_text("INSTALLED_APPS = ['flowfabric.integrations.django']")
-    command = [sys.executable, "-m", "django", "flowfabric", "worker", "shop:ff"]
+def test_the_projects_manage_py_serves_celerys_queues_and_forks_too(tmp_path):
+    (tmp_path / "settings.py").write_text(
+        "INSTALLED_APPS = ['flowfabric.integrations.django']\n"
+        "TASKS = {'default': {'BACKEND': 'flowfabric.integrations.django.FlowFabricBackend',"
+        " 'OPTIONS': {'app': 'shop.ff'}}}"
+    )
+    command = [sys.executable, "-m", "django", "flowfabric", "worker"]
     with worker(tmp_path, command=command, DJANGO_SETTINGS_MODULE="settings") as running:
         assert running.ask(IS_FORKED) is FORKS
+
+
+QUERY = """
+from django.db import connection
+
+def backend_pid():
+    with connection.cursor() as cursor:
+        return cursor.execute("select pg_backend_pid()").fetchone()[0]
+
+signals.celeryd_after_setup.connect(lambda **_: AT_START.append(backend_pid()), weak=False)
+AT_START = []
+"""
+
+
+@pytest.mark.server
+def test_a_process_shares_no_connection_with_the_pool_of_django(tmp_path):
+    address = {"HOST": str(postgres.server().folder), "PORT": postgres.PORT, "USER": "postgres"}
+    pool = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}}
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", **address, **pool}
+    (tmp_path / "settings.py").write_text(f"DATABASES = {{'default': {database!r}}}")
+    with worker(tmp_path, QUERY, DJANGO_SETTINGS_MODULE="settings") as running:
+        assert running.ask("backend_pid() in AT_START") is False
 
 
 def test_a_reload_forks_from_the_new_code_and_leaves_no_process(tmp_path):

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from flowfabric.frameworks.django import close_pools
 from flowfabric.integrations.celery import internals, settings
 from flowfabric.integrations.celery.lifecycle import load_worker
 from flowfabric.stores.urls import has_open_file, is_server, store_for
@@ -31,6 +32,7 @@ def forking_pool(attachment: Attachment) -> Iterator[None]:
     template = None
     if settings.is_forked(attachment):
         _import_for_pool(attachment)
+        close_pools()  # Celery does so itself only since 5.6.
         template = platform.fork_template(serve_forked, close_in_children)
     # The fork has closed a store that a message had opened, but not one that the program has started.
     if template is not None and has_open_file():
