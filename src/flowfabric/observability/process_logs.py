@@ -101,8 +101,10 @@ class LogContext:
     def applied(self, send: Callable[[SentRecord], None]) -> Iterator[None]:
         """Log with these fields and levels, and send every record to the worker."""
         for name, level in self.levels.items():
-            logging.getLogger(name).setLevel(level)
-        logging.disable(self.disabled)
+            if (logger := logging.getLogger(name)).level != level:  # A change visits every logger.
+                logger.setLevel(level)
+        if logging.root.manager.disable != self.disabled:
+            logging.disable(self.disabled)
         logging.root.addHandler(sender := _Sender(send))
         try:
             with bound(**self.fields):
