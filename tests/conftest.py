@@ -6,7 +6,6 @@ import gc
 import itertools
 import sys
 from functools import cache
-from hashlib import sha256
 
 import pytest
 import starlette.routing
@@ -15,7 +14,6 @@ from hypothesis import settings
 
 from flowfabric.cli import parser
 from flowfabric.util.user_warnings import WarningLog
-from flowfabric.worker import worker
 from tests.support import clocks, schemas
 from tests.support.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
 
@@ -71,12 +69,10 @@ def _adapt_unshared_parser(built, project, adapt=parser.adapt_parser):
 
 
 def pytest_configure():
-    """Cache three functions that would take most of the time of thousands of tests."""
+    """Cache two functions that would take most of the time of thousands of tests."""
     starlette.routing.compile_path = cache(starlette.routing.compile_path)
     parser.build_parser = cache(parser.build_parser)
     parser.adapt_parser = _adapt_unshared_parser
-    modules = worker.release_of(frozenset())  # it reads the status of every loaded module's file
-    worker.release_of = lambda kinds: sha256(repr((modules, sorted(kinds))).encode()).hexdigest()[:16]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -20,7 +20,7 @@ import sys
 import sysconfig
 import zlib
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -42,17 +42,22 @@ class _Text(NamedTuple):
     imports: frozenset[str]
 
 
-@lru_cache(16)
 def release_of(kinds: frozenset[str]) -> str:
-    """Return a digest of the kinds, and of each loaded module's path, size and modification time."""
-    digest = hashlib.sha256(repr(sorted(kinds)).encode())
+    """Return a digest of the kinds and of the loaded files."""
+    return hashlib.sha256(repr([sorted(kinds), loaded_files()]).encode()).hexdigest()[:16]
+
+
+@cache
+def loaded_files() -> str:
+    """Return a digest of each loaded module's path, size and modification time, as of the first call."""
+    digest = hashlib.sha256()
     for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
         try:
             stat = Path(path).stat()
         except OSError:  # The module is inside an archive, or its file has been deleted.
             continue
         digest.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
-    return digest.hexdigest()[:16]
+    return digest.hexdigest()
 
 
 def source_digest_of(handlers: Mapping[str, Handler[..., Any]]) -> str:

@@ -16,6 +16,7 @@ from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+from flowfabric.worker.release import loaded_files
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,6 +33,7 @@ def forking_pool(attachment: Attachment) -> Iterator[None]:
     template = None
     if settings.is_forked(attachment):
         _import_for_pool(attachment)
+        loaded_files()  # Afterwards, this visit of every module would copy the pages that they share.
         close_pools()  # Celery does so itself only since 5.6.
         template = platform.fork_template(serve_forked, close_in_children)
     # The fork has closed a store that a message had opened, but not one that the program has started.
