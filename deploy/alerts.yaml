@@ -5,7 +5,7 @@ groups:
       - alert: ExecutionsFailing
         expr: |
           sum by (kind) (rate(ff_execution_ended_total{outcome=~"failed|expired"}[15m]))
-            / sum by (kind) (rate(ff_execution_ended_total{outcome=~"completed|expected_error|failed|expired"}[15m])) > 0.05
+            / sum by (kind) (rate(ff_execution_ended_total{outcome!~"cancelled|skipped"}[15m])) > 0.05
         for: 5m
         annotations:
           summary: "More than 5% of the runs of {{ $labels.kind }} fail"

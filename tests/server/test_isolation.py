@@ -114,7 +114,6 @@ BLIND = {
     "log_export",
     "ping",
     "read_budget_history",
-    "read_demand",
     "read_hash_seed",
     "read_pending_work",
     "read_retention",
