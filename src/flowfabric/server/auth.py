@@ -111,13 +111,6 @@ class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_at: int | None = None
     """The expiry time in milliseconds since the epoch, or None if the token never expires."""
 
-    def __post_init__(self) -> None:
-        if not (is_name(self.name) and self.name.strip()):
-            rule = f"a name of 1 to {NAME_CHARS_MAX} printable characters"
-            raise InvalidInput(
-                f"A token needs {rule}, which is recorded with its actions", field="name", rule=rule
-            )
-
     @property
     def principal(self) -> Principal:
         """The name, namespace and roles that this token grants."""
@@ -294,6 +287,15 @@ def is_name(text: str) -> bool:
     return 0 < len(text) <= NAME_CHARS_MAX and text.isprintable()
 
 
+def require_token_name(name: str) -> None:
+    """Raise ``InvalidInput`` for a name with which a token's actions could not be recorded."""
+    if not (is_name(name) and name.strip()):
+        rule = f"a name of 1 to {NAME_CHARS_MAX} printable characters"
+        raise InvalidInput(
+            f"A token needs {rule}, which is recorded with its actions", field="name", rule=rule
+        )
+
+
 def read_tokens(path: Path) -> list[TokenEntry]:
     """Read the tokens of a tokens file, which has one ``[[token]]`` table per token.
 
@@ -359,6 +361,7 @@ def _entry_of(table: Any, path: Path, number: int) -> TokenEntry:
         if "expires_at" in fields:
             fields["expires_at"] = _instant_ms(fields["expires_at"])
         entry = msgspec.convert(fields, TokenEntry)
+        require_token_name(entry.name)
     except ValueError as error:
         raise wrong_file(line_of_table(path, "token", number), f"is not a valid token: {error}") from error
     if not (entry.roles and re.fullmatch("[0-9a-fA-F]{64}", entry.sha256)):

@@ -63,12 +63,13 @@ def make_token(arguments: Namespace) -> int:
 
     The token is shown only this once, because the entry contains only its digest.
     """
-    from flowfabric.server.auth import Role, entry_for, new_token
+    from flowfabric.server.auth import Role, entry_for, new_token, require_token_name
 
     token = new_token()
     namespace = None if arguments.everywhere else arguments.namespace
     with invalid_as_usage():
-        entry = entry_for(token, arguments.name, [Role(role) for role in arguments.roles], namespace)
+        require_token_name(arguments.name)
+    entry = entry_for(token, arguments.name, [Role(role) for role in arguments.roles], namespace)
     # These JSON values are also valid TOML, provided that no character is escaped as a surrogate pair.
     fields = {name: json.dumps(value, ensure_ascii=False) for name, value in asdict(entry).items() if value}
     print_result(arguments, {"token": token, "entry": entry}, token)
