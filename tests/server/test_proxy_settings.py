@@ -41,6 +41,7 @@ def path(tmp_path):
         ({}, ADA, "Nobody could sign in"),
         (PROXY | {"FF_PROXY_SECRET": SECRET[:31]}, ADA, "32 or more"),
         (PROXY | {"FF_PROXY_SECRET": SECRET + "\né"}, ADA, "has a control character"),
+        (PROXY | {"FF_PROXY_SECRET": SECRET + "é"}, ADA, "printable ASCII"),
         ({"FF_USER_HEADER": "", "FF_PROXY_SECRET": ""}, None, "is set but empty"),
         (PROXY | {"FF_USER_HEADER": f"X-User: {SECRET}"}, ADA, "the name of a header"),
         (PROXY | {"FF_USER_HEADER": "X-FlowFabric-Proxy-Secret"}, ADA, "no credential"),
