@@ -48,3 +48,22 @@ def ff():
 
     with sync.FlowFabric("memory://", strict=True) as made:
         yield made
+
+
+@pytest.fixture
+def faults(ff, monkeypatch):
+    """The errors with which the next submissions fail after they have taken effect."""
+    from flowfabric.contracts import CreateExecutionArgs
+
+    monkeypatch.setattr("flowfabric.integrations.celery.store_calls.PAUSE_MS_MAX", 1)
+    engine, left = ff._app.engine, []
+    execute = engine.execute
+
+    async def lose_reply(command, **options):
+        result = await execute(command, **options)
+        if isinstance(command, CreateExecutionArgs) and left:
+            raise left.pop()
+        return result
+
+    monkeypatch.setattr(engine, "execute", lose_reply)
+    return left

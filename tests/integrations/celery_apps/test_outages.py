@@ -7,29 +7,12 @@ from celery import chord
 from celery.exceptions import OperationalError
 
 from flowfabric import errors
-from flowfabric.contracts import CreateExecutionArgs, RevokeLeaseArgs
+from flowfabric.contracts import RevokeLeaseArgs
 from flowfabric.integrations.celery import attach, store_calls
 from tests.integrations.celery_apps.workers import worker
 from tests.support.polling import block_until
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def faults(ff, monkeypatch):
-    """The errors with which the next submissions fail after they have taken effect."""
-    monkeypatch.setattr(store_calls, "PAUSE_MS_MAX", 1)
-    engine, left = ff._app.engine, []
-    execute = engine.execute
-
-    async def lose_reply(command, **options):
-        result = await execute(command, **options)
-        if isinstance(command, CreateExecutionArgs) and left:
-            raise left.pop()
-        return result
-
-    monkeypatch.setattr(engine, "execute", lose_reply)
-    return left
 
 
 def settled(ff):
@@ -49,6 +32,17 @@ def test_a_chain_outlasts_the_retry_policy_and_continues_once(app, ff, did, faul
     with ff.worker():
         settled(ff)
     assert (did, faults, ff.runs(state="completed").count()) == (["shipped"], [], 2)
+
+
+def test_a_beat_entrys_message_waits_too(app, ff, faults):
+    app.conf.beat_schedule = {"report": {"task": "elsewhere", "schedule": 3_600}}
+    attach(app, ff)
+    with ff.worker():
+        [schedule] = block_until(ff.schedules)
+        faults += [errors.StoreUnreachable()] * 20
+        tick = schedule.trigger()
+        block_until(lambda: tick.state() == "completed" or ff.runs(failing=True).count())
+    assert (tick.state(), faults, ff.runs(kind="elsewhere").count()) == ("completed", [], 1)
 
 
 def test_a_revocation_by_a_task_waits_too(app, ff, faults):

@@ -13,7 +13,7 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from flowfabric import FlowFabric, errors, sync
-from flowfabric.contracts import ClaimBatchArgs, CreateExecutionArgs
+from flowfabric.contracts import ClaimBatchArgs
 from flowfabric.integrations.access import access_to
 from flowfabric.integrations.celery import attach
 from tests.copying.stores import url_of
@@ -167,19 +167,10 @@ def test_priorities_keep_their_direction_and_no_broker_is_contacted(
     ("failures", "retry", "is_sent"), [(2, True, True), (4, True, False), (1, False, False)]
 )
 def test_an_outage_is_retried_as_celery_retries_and_sends_nothing_twice(
-    app, ff, monkeypatch, *, failures, retry, is_sent
+    app, ff, faults, *, failures, retry, is_sent
 ):
     attach(app, ff)
-    engine, left = ff._app.engine, [errors.StoreUnreachable()] * failures
-    execute = engine.execute
-
-    async def lose_reply(command, **options):
-        result = await execute(command, **options)
-        if isinstance(command, CreateExecutionArgs) and left:
-            raise left.pop()
-        return result
-
-    monkeypatch.setattr(engine, "execute", lose_reply)
+    faults += [errors.StoreUnreachable()] * failures
     options = {"retry": retry, "retry_policy": {"interval_step": 0}}
     if is_sent:
         app.send_task("job", **options)

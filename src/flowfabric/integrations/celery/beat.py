@@ -18,6 +18,7 @@ from flowfabric.core.cron import scheduled_time
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.runs import cancel_run, current_runs, leased_engine
 from flowfabric.integrations.celery.sending import send_once
+from flowfabric.integrations.celery.store_calls import Caller, current_caller
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -157,6 +158,7 @@ def _tick_of(entry: Any, send: Callable[[Any], object]) -> Callable[[], Coroutin
             if has_deadline and await leased.now() / 1_000 - due.timestamp() > deadline_s:
                 await cancel_run(leased, "it is later than beat_cron_starting_deadline allows")
         send_once.set(f"celery/beat/{claim.idempotency_key}")
+        current_caller.set(Caller(claim.execution_id, leased.lease))
         await current_runs.get().pool.chore(send_once_only)
 
     return tick
