@@ -68,7 +68,7 @@ async def tried(tmp_path, times):
     ("kind", "slip", "words"),
     [
         ("whole", "raise ConnectionError('no secrets')", "ConnectionError: no secrets"),
-        ("whole", "os._exit(3)", "exit code 3"),
+        ("whole", "os._exit(78)", "exit code 78"),
         ("step", "raise SystemExit('no secrets')", "no secrets"),
         ("two steps", "raise OSError('no disk')", "no disk"),
         ("sync step", "import removed_library", "removed_library"),

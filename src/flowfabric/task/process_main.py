@@ -36,8 +36,11 @@ POLL_S: Final = 0.2
 Waiting for the pipe to close is not enough, because a forked subprocess may keep the pipe open.
 """
 NAME: Final = "flowfabric"
-UNGUARDED_EXIT: Final = 78
-"""The exit code of a process whose import of the main script has tried to start a pool process."""
+UNGUARDED_EXIT: Final = 117
+"""The exit code of a process whose import of the main script has tried to start a pool process.
+
+It is none of the conventional codes, with which an application may exit for a missing setting.
+"""
 
 
 def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list[Callable[[], None]]) -> None:
