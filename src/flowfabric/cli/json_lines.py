@@ -56,7 +56,7 @@ class JsonLines(NamedTuple):
             yield batch
 
     def note(self) -> str | None:
-        """Return a note on a valid file that may not be what its user meant, or None."""
+        """Return a note if the file is empty or is one JSON array on a single line, or else None."""
         if not self.total:
             return f"there is nothing to submit: {self.source} is empty, or has only blank lines"
         # A line that is too large has no data, and is probably an array too.

@@ -16,7 +16,7 @@ _PROVIDERS: Final = {
 
 
 def flush_telemetry() -> None:
-    """Do in a forked process what the exit functions of these libraries do in its parent."""
+    """Flush Sentry's events and OpenTelemetry's providers, whose exit functions a forked process skips."""
     if sentry := sys.modules.get(SENTRY):
         sentry.flush(FLUSH_S)
     for name, getter in _PROVIDERS.items():

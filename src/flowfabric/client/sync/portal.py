@@ -57,7 +57,7 @@ class Portal:
 
     @property
     def start_lock(self) -> threading.RLock:
-        """A lock for ``before_call``, which a forked process gets anew."""
+        """The lock that ``before_call`` holds while it starts the app. A forked process has a new one."""
         notice_fork()
         return self._start_lock
 

@@ -652,7 +652,7 @@ class Execution(Record, rename=SHORT_NAMES):
     It has no meaning while ``version`` is 0.
     """
     background_failures: tuple[tuple[str, str], ...] = ()
-    """The call name and the error class of the first failures in asyncio tasks that nobody awaited."""
+    """The step name and error class of the first failures in the handler's unawaited asyncio tasks."""
     undone_count: int = 0
     """The number of ``compensations`` that have run outside a rollback, for steps that were given up."""
     lost_steps: tuple[str, ...] = ()

@@ -73,7 +73,7 @@ class RemovedEntries:
         self._cleared: set[str] = set()
 
     async def find(self) -> None:
-        """List them. An entry that a later release adds is none of them."""
+        """List the schedules once, at the start, so that this worker never ends a later release's entry."""
         attachment, prefix = self._attachment, _prefix_of(self._attachment.celery)
         if attachment.options.ends_schedules:
             names = [schedule.name async for schedule in self._ff.schedules()]

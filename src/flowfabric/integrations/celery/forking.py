@@ -1,4 +1,4 @@
-"""The choice between forked and spawned pool processes, and what the forked ones share with the worker."""
+"""The start of the template from which Celery's pool is forked, and the fallback to spawning."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def forking_pool(attachment: Attachment) -> Iterator[None]:
 
 
 def _import_for_pool(attachment: Attachment) -> None:
-    """Import what each process would otherwise import for its first task and for its first message."""
+    """Import the pool's code, the store's driver and Celery's backend, so that the forks share them."""
     import_module("flowfabric.integrations.celery.service")
     with suppress(Exception):  # Whoever needs the part that fails reports the error.
         if not is_server(url := attachment.access.app.url):

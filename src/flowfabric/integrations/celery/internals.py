@@ -143,7 +143,7 @@ def load_tasks(app: Any, hostname: str) -> None:
 
 
 def import_for_tasks(app: Any) -> None:
-    """Import the result backend and what sending needs, as Celery's worker does before it forks."""
+    """Import the result backend, the broker's transport and Celery's events, before the pool is forked."""
     import celery.events  # noqa: F401 - the sender imports it
 
     _ = app.backend, app.connection_for_write().get_transport_cls()

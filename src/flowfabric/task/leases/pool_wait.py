@@ -1,4 +1,4 @@
-"""The time that a run waits for a pool process or a rehearsal, which does not count towards its timeout."""
+"""The time that a run waits for a pool process, a rehearsal or the store, which no timeout counts."""
 
 from __future__ import annotations
 
