@@ -41,7 +41,8 @@ class Flag(IntFlag):
     HINT = 16
     """The event is only a hint for a re-run, which need not repeat it.
 
-    The event came after a failure that will be retried, and may have depended on that failure.
+    The event came after a failure that will be retried, and may have depended on that failure. It
+    is a hint until an attempt delivers it.
     """
 
 

@@ -199,7 +199,8 @@ class Follower:
         return may_come
 
     def _deliver(self, pending: Call | Timer, *, is_as_stored: bool) -> None:
-        if is_as_stored:
+        # A hint that this attempt follows is stored again as an ordinary event, which its re-runs wait for.
+        if is_as_stored and not self._order.ahead[0].flags & Flag.HINT:
             self._order.follow()
         else:
             self._order.skip()
