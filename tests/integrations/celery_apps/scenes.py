@@ -61,11 +61,20 @@ def has_ended(process):
     return True
 
 
+def until_unacknowledged(number):
+    """Wait for Celery's early acknowledgements, which may reach the broker after their tasks have started."""
+    if not IS_OURS:
+        with p.app.connection() as connection:
+            channel = connection.default_channel
+            until(lambda: channel.client.hlen(channel.unacked_key) == number)
+
+
 def run_stops():
     """A stopping worker waits for its task, and a killed one's tasks are left to the next."""
     p.sender.case = "stopped"
     with worker() as first:
         stopped = after(p.gated.delay("stop"), "start")
+        until_unacknowledged(0)
         first.terminate()
         until(lambda: count("worker", "worker_shutting_down"))
         (p.FOLDER / "stop").touch()
@@ -75,6 +84,7 @@ def run_stops():
         early = after(p.gated.delay("kill"), "start")
         p.sender.case = "killed with acks_late"
         late = after(p.gated_late.delay("kill"), "start")
+        until_unacknowledged(1)
         pool = psutil.Process(second.pid).children(recursive=True)
         os.killpg(second.pid, signal.SIGKILL)
         second.wait()
