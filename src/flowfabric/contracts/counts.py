@@ -113,8 +113,8 @@ class CountVersionsArgs(Command[VersionCounts]):
 class FailureReason(Value):
     """A group of similar failures.
 
-    The failures have the same handler and the same step, and their reasons differ only in numbers, quoted
-    text or URLs.
+    The failures have the same handler and step. Their reasons name the same HTTP statuses and hosts, and
+    differ only in other numbers, paths and quoted text.
     """
 
     reason_id: str
@@ -123,7 +123,7 @@ class FailureReason(Value):
     state: PublicState
     step: str
     text: str
-    """The failure reason, with … in place of the parts that vary."""
+    """The reason of every failure in the group, with … in place of the parts that may vary."""
     count: Amount
     exact: bool
     first_at: TimestampMs

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
+from flowfabric.core.error_patterns import pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.payloads.payload_marks import split_labels
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Execution
 
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
+FAILING: Final = "failing"
 RETRYING: Final = "retrying"
 """The search term under which executions that are being retried are indexed."""
 
@@ -33,12 +35,7 @@ OVERLAP: Final = "overlap"
 SUPERSEDED_BY: Final = "superseded by "
 """The start of such a cancellation's reason. The id of the newer execution follows."""
 
-REASON_CHARS_COMPARED: Final = 300
-ELLIPSIS: Final = "…"
-_WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
-_VARIABLE: Final = re.compile(r"""[\d@/\\'"]|\w\.\w""")
 _CUT_TOKEN: Final = re.compile(rb"(?<=[:#])[\w-]{16,}\Z")
-_ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
 def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
@@ -176,25 +173,14 @@ def reason_id_of(execution: Execution) -> str:
     """
     if execution.outcome not in FAILURES:
         return ""
-    return execution.reason_id or digest(
-        execution.execution_kind,
-        execution.outcome,
-        generalize(failure_step_of(execution)),
-        generalize(execution.failure_reason),
+    return execution.reason_id or group_id(
+        execution.execution_kind, execution.outcome, failure_step_of(execution), execution.failure_reason
     )
 
 
-def generalize(reason: str) -> str:
-    """Replace the numbers, quoted strings and addresses in a reason with ``…``, keeping error class names.
-
-    >>> generalize("boto.S3Error: no 'a b' at https://example.org/7, isn't there (try=3)")
-    "boto.S3Error: no … at …, isn't there (try=…)"
-    """
-
-    def general(word: re.Match[str]) -> str:
-        return ELLIPSIS if _VARIABLE.search(word[0]) and not _ERROR_CLASS.fullmatch(word[0]) else word[0]
-
-    return _WORD.sub(general, reason)[:REASON_CHARS_COMPARED]
+def group_id(kind: str, outcome: str, step: str, error: str) -> str:
+    """Return the id of the group of an error. ``outcome`` is that of a failed execution, or ``FAILING``."""
+    return digest(kind, outcome, pattern_of(step), pattern_of(error))
 
 
 def text_prefix(data: bytes, size: int) -> str:
@@ -207,17 +193,3 @@ def text_prefix(data: bytes, size: int) -> str:
         return description
     data = split_labels(data)[0]
     return (data if len(data) <= size else _CUT_TOKEN.sub(b"", data[:size])).decode(errors="ignore")
-
-
-def common_text(*reasons: str) -> str:
-    """Return the text that several failure reasons have in common, with ``…`` where they differ.
-
-    >>> common_text("HTTP 503 for order 7", "HTTP 503 for order 12")
-    'HTTP 503 for order …'
-    """
-    reasons = tuple(map(mask, reasons))
-    columns = zip(*map(_WORD.findall, reasons), strict=False)
-    common = (words[0] if len(set(words)) == 1 else ELLIPSIS for words in columns)
-    return text_prefix(
-        _WORD.sub(lambda _: next(common, ELLIPSIS), reasons[0]).encode(), REASON_CHARS_COMPARED
-    )

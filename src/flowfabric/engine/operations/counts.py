@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -15,9 +15,7 @@ from flowfabric.contracts.counts import (
     CountStatesArgs,
     CountVersionsArgs,
     ExecutionCount,
-    FailureReason,
     LaneCounts,
-    ListFailureReasonsArgs,
     StateCounts,
     VersionCount,
     VersionCounts,
@@ -26,15 +24,13 @@ from flowfabric.contracts.filters import ExecutionFilter, parse_since
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyPoint, TallySeries
-from flowfabric.core import filters, indexes
+from flowfabric.core import indexes
 from flowfabric.core.indexes import TALLIES
 from flowfabric.core.outlines import FIELDS_OF_CONDITION
 from flowfabric.core.records import Tally, TallyRow, tally_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.cursors import format_cursor
-from flowfabric.engine.operations.failing import failing_reasons
 from flowfabric.engine.operations.lists import (
-    EXAMINED_PER_CALL,
     INDEXES_OF_STATE,
     Row,
     list_lanes,
@@ -45,7 +41,7 @@ from flowfabric.engine.operations.lists import (
     namespaces_in,
 )
 from flowfabric.engine.operations.registry import operation
-from flowfabric.engine.operations.search import BY_SUBMISSION, FAILED_STATES, SORTED_MAX, Plan, Search, row_of
+from flowfabric.engine.operations.search import BY_SUBMISSION, SORTED_MAX, Plan, Search, row_of
 from flowfabric.engine.tallies import HOUR_MS, MINUTE_MS
 
 if TYPE_CHECKING:
@@ -61,16 +57,6 @@ SNAPSHOT_MAX: Final = 100_000
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
 QUEUE_HEADS_MAX: Final = 5
-REASONS_MAX: Final = 100
-"""The maximum number of distinct failure reasons that are read from the index of reasons.
-
-If there are more, only the most recent failed executions are loaded and grouped by reason.
-"""
-EXAMPLES: Final = 4
-"""The number of recent failures that are sampled for each failure reason.
-
-Their messages are compared with the earliest failure's message to find the words that vary.
-"""
 
 
 class _HourTotals(msgspec.Struct, gc=False):
@@ -207,81 +193,6 @@ async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Env
         if version
     )
     return VersionCounts(versions=versions, exact=is_exact)
-
-
-@operation(ListFailureReasonsArgs)
-async def list_failure_reasons(
-    engine: Context, args: ListFailureReasonsArgs, envelope: Envelope
-) -> tuple[FailureReason, ...]:
-    """Return failures grouped by reason, most frequent first."""
-    criteria = ExecutionFilter(since=args.since, until=args.until, kind=args.kind).at(
-        await engine.store.now()
-    )
-    search = await Search.begin(engine, envelope.namespace)
-    if args.failing:
-        return tuple((await failing_reasons(search, criteria))[: args.limit])
-    groups = await _failures_by_reason(search, criteria)
-    groups.sort(key=lambda group: (len(group[0]), group[0][0]), reverse=True)
-    del groups[max(args.limit, REASONS_MAX) :]
-    samples = [[member for _, member in (*rows[:EXAMPLES], rows[-1])] for rows, _ in groups]
-    loaded = await load_executions(engine, list(set().union(*samples)), envelope.namespace)
-    failed = {
-        execution.execution_id: execution for execution in loaded if execution.outcome in filters.FAILURES
-    }
-    reasons = []
-    for (rows, exact), sample in zip(groups, samples, strict=True):
-        examples = [failed[member] for member in sample if member in failed]
-        if examples and args.kind in (None, examples[0].execution_kind):
-            reasons.append(
-                FailureReason(
-                    reason_id=filters.reason_id_of(examples[0]),
-                    namespace=examples[0].namespace,
-                    kind=examples[0].execution_kind,
-                    state=public_state(examples[0]),
-                    step=filters.common_text(*map(filters.failure_step_of, examples)),
-                    text=filters.common_text(*(example.failure_reason for example in examples)),
-                    count=len(rows),
-                    exact=exact,
-                    first_at=rows[-1][0],
-                    last_at=rows[0][0],
-                    last_execution_id=rows[0][1],
-                )
-            )
-    return tuple(reasons[: args.limit])
-
-
-async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list[tuple[list[Row], bool]]:
-    """Group the failed executions by failure reason.
-
-    Returns:
-        One pair per reason. Its first item is a list of (end time, execution id) rows, latest first. Its
-        second item is whether that list is complete.
-    """
-    store, groups = search.engine.store, list[tuple[list[Row], bool]]()
-    scopes = [
-        scope
-        for index, prefix in search.everywhere(indexes.REASONS, "")
-        for scope in await store.index_scopes(index, prefix, limit=REASONS_MAX + 1)
-    ]
-    if len(scopes) <= REASONS_MAX and await search.is_indexed():
-        since = None if criteria.since is None else int(criteria.since)
-        end = None if criteria.until is None else (int(criteria.until), "")
-        for scope in scopes:
-            rows = await store.read_index(
-                indexes.REASONS, scope, after=end, upto=since, limit=COUNT_MAX + 1, descending=True
-            )
-            if rows:
-                groups.append((rows[:COUNT_MAX], len(rows) <= COUNT_MAX))
-        return groups
-    for state in FAILED_STATES:
-        scan = await search.scan(replace(criteria, state=state), None, EXAMINED_PER_CALL)
-        by_reason: dict[tuple[str, str], list[Row]] = defaultdict(list)
-        for execution in await scan.outlines(f"completed_at {FIELDS_OF_CONDITION['reason_id']}"):
-            by_reason[execution.namespace, filters.reason_id_of(execution)].append(
-                (execution.completed_at or 0, execution.execution_id)
-            )
-        groups += [(rows, scan.next_cursor is None) for rows in by_reason.values()]
-    return groups
 
 
 @operation(ReadTalliesArgs)

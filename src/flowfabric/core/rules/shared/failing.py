@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.limits import FAILING_CALLS_MAX
 from flowfabric.core.commands import CheckFailingArgs, Settled
-from flowfabric.core.filters import digest, generalize
+from flowfabric.core.filters import FAILING, group_id
 from flowfabric.core.journal.roles import owner_of, step_title
 from flowfabric.core.records import (
     Execution,
@@ -149,7 +149,7 @@ def _set_failing(work: Work, execution: Execution, calls: list[FailingCall]) -> 
 
 
 def _reason_id(execution: Execution, name: str, error: str) -> str:
-    return digest(execution.execution_kind, "failing", generalize(step_title(name)), generalize(error))
+    return group_id(execution.execution_kind, FAILING, step_title(name), error)
 
 
 def _reads(args: CheckFailingArgs) -> tuple[Key, ...]:

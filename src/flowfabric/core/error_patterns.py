@@ -1,0 +1,128 @@
+"""Error patterns, by which failures are grouped.
+
+A pattern is an error's text with ``…`` in place of its ids, amounts, times, paths and quoted strings. HTTP
+statuses and hosts stay, because errors that differ in them have different causes and need different remedies.
+"""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+from itertools import groupby
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.util.redaction import mask
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+ELLIPSIS: Final = "…"
+CHARS_COMPARED: Final = 300
+CHARS_SEARCHED: Final = 4_000
+
+_WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
+_VARIABLE: Final = re.compile(r"""[\d@/\\'"]|\w\.\w""")
+_ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
+_PUNCTUATION: Final = re.compile(r"""(b?['"])?[./:!?]?['"]?""")
+
+# Python 3.13 has renamed four phrases, and a pattern must not depend on the version.
+_PHRASES: Final = {
+    status.value: re.sub(r"\W", ".", status.phrase) for status in HTTPStatus if status >= HTTPStatus.FOUND
+} | {
+    413: "(request.entity|payload|content).too.large",
+    414: "(request.)?uri.too.long",
+    416: "(requested.)?range.not.satisfiable",
+    422: "unprocessable.(entity|content)",
+}
+_END: Final = r"(?![\w%]|[-.,:/]\d)"
+_STATUS_NAME: Final = (
+    r"http(?:/[\d.]{1,3})?|(?:http)?status(?:.?code)?|(?:error|response).?code|response"
+    r"|(?:http ?|api|\w{0,20}(?:status|response|server|client))(?:error|exception)"
+)
+_ANSWERED: Final = "answered|replied|responded|returned|received|got|failed|error|code|error occurred"
+_NO_NOUN: Final = r"(?! (?!(?:after|and|at|during|for|from|in|on|to|when|while|with)\b)\w)"
+_WITH_PHRASE: Final = "|".join(f"{number}:? {phrase}" for number, phrase in _PHRASES.items())
+_STATUSES: Final = (
+    # HTTP 503; status_code=503; Error code: 529; <Response [503]>; ClientResponseError: 503
+    rf"""(?:\b|(?<=_))(?:{_STATUS_NAME})[\s:='"(\[]{{1,4}}(?:is |was |of )?(?P<kept>[1-5]\d\d){_END}""",
+    # answered 503; error 502 from the gateway; but not "returned 500 rows"
+    rf"\b(?:{_ANSWERED})(?: with)?(?: an?)? \(?(?P<kept>[45]\d\d){_END}{_NO_NOUN}",
+    # OverloadedError: 529 Overloaded; but not "ValueError: 500 EUR is too much"
+    r"^(?:[\w.]{1,200}: )?(?P<kept>[45]\d\d)(?-i::? (?:[A-Z](?![A-Z]{2}\b)|\{))",
+    # 503 Service Unavailable; 402 Client Error
+    rf"(?<![\w.-])(?=\d)(?P<kept>{_WITH_PHRASE}|[45]\d\d (?:client |server )?error)\b",
+)
+_NAME: Final = r"[a-z\d](?:[\w.-]{0,250}[a-z\d])?"
+_DOMAINS: Final = (
+    "ai|app|biz|cloud|co|com|consul|corp|dev|edu|eu|example|gov|info|internal|invalid|io|lan|local|localhost"
+    "|net|org|svc|test|at|au|be|br|ca|ch|cn|cz|de|dk|es|fi|fr|ie|in|it|jp|kr|mx|nl|no|nz|ru|se|sg|uk|us|za"
+)
+"""The endings that show a name without any context to be a host's, and not that of a file or a person."""
+_HOST_WORD: Final = "host(?: ?name)?|server at|resolve|connect(?:ing|ion)? to"
+_NO_USER: Final = r"""(?![^\s/'"]{0,250}@)"""
+_HOSTS: Final = (
+    rf"\b(?P<kept>https?://(?:{_NAME}|\[[\da-f:]+\])(?::\d{{1,5}})?){_NO_USER}",
+    rf"""://(?:[^\s/'"]{{0,250}}@)?(?P<kept>{_NAME}){_NO_USER}""",
+    rf"""\b(?:{_HOST_WORD})[\s:='"]{{1,4}}(?P<kept>{_NAME}){_NO_USER}""",
+    rf"(?<![\w.@/\\-])(?P<kept>{_NAME}\.(?:{_DOMAINS})|\d{{1,3}}(?:\.\d{{1,3}}){{3}})(?![\w@-]|\.\w)",
+)
+_KEPT: Final = [re.compile(one, re.IGNORECASE) for one in (*_STATUSES, *_HOSTS)]
+
+
+def pattern_of(error: str) -> str:
+    """Return the pattern of an error or of a step's name.
+
+    >>> pattern_of("boto.S3Error: HTTP 503 for 'a b' at https://example.org/7, isn't there (try=3)")
+    "boto.S3Error: HTTP 503 for … at https://example.org…, isn't there (try=…)"
+    """
+    facts = (found for one in _KEPT for found in one.finditer(error, 0, CHARS_SEARCHED))
+    kept = {at for found in facts for at in range(*found.span("kept"))}
+
+    def general(word: re.Match[str]) -> str:
+        if not _is_variable(word[0]):
+            return word[0]
+        if kept.isdisjoint(range(*word.span())):
+            return ELLIPSIS
+        runs = groupby(range(*word.span()), kept.__contains__)
+        parts = [(is_kept, "".join(error[at] for at in run)) for is_kept, run in runs]
+        return "".join(text if is_kept else _blanked(text) for is_kept, text in parts)
+
+    return _WORD.sub(general, error)[:CHARS_COMPARED]
+
+
+def coarse_pattern_of(error: str) -> str:
+    """Return a pattern without statuses and hosts, by which releases up to 0.2.0 have stored their groups."""
+    return _WORD.sub(lambda word: ELLIPSIS if _is_variable(word[0]) else word[0], error)[:CHARS_COMPARED]
+
+
+def common_text(errors: Iterable[str]) -> str:
+    """Return the masked text that the errors of a group have in common, with ``…`` where they differ.
+
+    >>> common_text(f"no 'name' in order {one} at https://a.example/{one}" for one in (7, 12))
+    "no 'name' in order … at https://a.example…"
+    """
+    first, *others = sorted(set(errors))
+    first = mask(first)  # The result has no word that this one lacks.
+    columns = zip(*map(_WORD.findall, (first, *others)), strict=False)
+
+    def common(_: re.Match[str]) -> str:
+        words = set(next(columns, ()))
+        if len(words) == 1:
+            return words.pop()
+        # Addresses of one host still show it. It is enough to compare the first and the last in order.
+        shown = {pattern_of(word) for word in (min(words), max(words))} if words else set()
+        return shown.pop() if len(shown) == 1 else ELLIPSIS
+
+    return _WORD.sub(common, first)
+
+
+def _is_variable(word: str) -> bool:
+    return bool(_VARIABLE.search(word)) and not _ERROR_CLASS.fullmatch(word)
+
+
+def _blanked(text: str) -> str:
+    """Return a part of a variable word unchanged if it is punctuation, or else ``…`` in its quotes."""
+    if _PUNCTUATION.fullmatch(text):
+        return text
+    opening, closing = (one if one in "'\"" else "" for one in (text[0], text[-1]))
+    return f"{opening}{ELLIPSIS}{closing}"
