@@ -54,3 +54,18 @@ def test_an_unknown_state_is_refused_with_the_known_ones():
 def test_the_state_of_a_newer_server_is_not_taken_for_a_known_one():
     with unknown_words_kept():
         assert PublicState("running") is not PublicState.ACTIVE
+
+
+@pytest.mark.parametrize(
+    ("text", "same"),
+    [
+        (" 1h ", "1h"),
+        ("5m ago", "5m"),
+        ("2027-01-05 14:30 UTC", "2027-01-05T14:30Z"),
+        ("2027-01-05 14:30:07 UTC+1", "2027-01-05T13:30:07Z"),
+        ("2027-01-05 14:30:07.250 UTC-3:30", "2027-01-05T18:00:07.250Z"),
+        ("2027-01-05 14:30:07.250+05:30\n", "2027-01-05T09:00:07.250Z"),
+    ],
+)
+def test_a_time_is_read_as_the_page_writes_it(text, same):
+    assert parse_since(text, NOW) == parse_since(same, NOW)

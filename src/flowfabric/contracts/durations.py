@@ -15,6 +15,8 @@ GROUPED_NUMBER: Final = re.compile(r"0*[1-9]\d{0,2}\.\d{3}")
 """A number such as ``1.500``, whose point separates the thousands in many languages."""
 
 _PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhdw])", re.IGNORECASE | re.ASCII)
+_SHOWN_ZONE: Final = re.compile(r"(?<=:\d\d|\.\d\d|\d\d\d) ?UTC(?:([+-])(\d\d?)(?::(\d\d))?)?\Z", re.ASCII)
+"""A zone as the web page writes it after a time: ``UTC``, ``UTC+1`` or ``UTC+5:30``."""
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 
 
@@ -59,7 +61,7 @@ def parse_time(text: str, zone: tzinfo = UTC) -> datetime:
     ('2026-12-26T00:00:00+00:00', 8)
     """
     try:
-        moment = datetime.fromisoformat(text.upper())
+        moment = datetime.fromisoformat(_SHOWN_ZONE.sub(_offset_of, text.upper()))
     except ValueError:
         moment = None
     if moment is not None and _DATE.fullmatch(text):
@@ -70,3 +72,8 @@ def parse_time(text: str, zone: tzinfo = UTC) -> datetime:
             "or a time with a UTC offset such as 2026-12-26T08:00+01:00 or 2026-12-26T07:00Z"
         )
     return moment
+
+
+def _offset_of(zone: re.Match[str]) -> str:
+    sign, hours, minutes = zone.groups("0")
+    return f"{'-' if sign == '-' else '+'}{hours:0>2}:{minutes:0>2}"

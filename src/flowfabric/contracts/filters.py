@@ -148,12 +148,13 @@ def parse_since(since: Since, now: int, field: str = "since") -> int:
     Raises:
         InvalidInput: the value has none of these forms, or is ambiguous.
     """
+    since = since.strip() if isinstance(since, str) else since
     if isinstance(since, int) or _TIMESTAMP.fullmatch(since):
         return min(int(since), SAFE_INTEGER_MAX)
     try:
         if "-" in since:
             return max(0, round(parse_time(since).timestamp() * 1_000))
-        return max(0, now - parse_duration_ms(since))
+        return max(0, now - parse_duration_ms(since.removesuffix(" ago")))
     except ValueError as error:
         rule = "a duration such as 3d, or a time with its zone such as 2027-03-01T08:00+01:00"
         other_form = (

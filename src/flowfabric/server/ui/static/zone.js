@@ -65,8 +65,8 @@ addEventListener("fetched", ({ detail: page }) => isLocal && showTimes(page));
 
 // A typed date is sent as the start of that day here. The server refuses one that does not exist.
 addEventListener("formdata", ({ target, formData }) => {
-  for (const { name, value } of isLocal ? target.querySelectorAll(TIME_FIELDS) : []) {
-    const midnight = `${value}T00:00`;
+  for (const { name, value: text } of isLocal ? target.querySelectorAll(TIME_FIELDS) : []) {
+    const value = text.trim(), midnight = `${value}T00:00`;
     if (DATE.test(value) && isTime(midnight) && local(midnight).date === value) formData.set(name, typed(local(midnight)));
   }
 });
