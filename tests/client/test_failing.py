@@ -41,7 +41,7 @@ async def test_steps_and_handlers_that_wait_for_a_try_are_failing_and_sleepers_a
     assert set(await failing_ids(ff)) == {order.execution_id, invoice.execution_id}
     assert await failing_ids(ff, reason="ORDER 7") == [order.execution_id]
     assert await failing_ids(ff, state="retrying") == [invoice.execution_id]
-    assert await ff.runs(reason="order 7").count() == 0
+    assert await ff.runs(reason="order 7").count() == 1
     first = (await order.view()).failing
     assert (first.step, first.error) == ("charge", "ConnectionError: pay.example refused order 7")
     assert (await invoice.view()).failing.step == ""

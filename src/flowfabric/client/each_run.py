@@ -1,6 +1,6 @@
 """Actions that a client applies to the matching runs one page at a time, without a stored bulk action.
 
-Processes of earlier releases cannot read a bulk action that has ``run_now`` or the condition ``failing``.
+Processes of earlier releases cannot read a bulk action that has ``run_now`` or a newer condition.
 The pages are in submission order, so no run is visited twice, although it may fail again meanwhile.
 """
 
@@ -46,7 +46,7 @@ class Progress(msgspec.Struct):
 
 
 class RunNowRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """``run_now`` for the runs that match a filter and were submitted by the time ``as_of``.
+    """``run_now`` for the runs that have matched a filter since the time ``as_of`` or earlier.
 
     Raises:
         InvalidInput: the filter has ``contains``, or ``skip_sleep`` is set and the filter names no handler.
@@ -78,8 +78,14 @@ async def waiting_runs(
     listed = replace(selection, state=None, open=True, until=until)
     states = {one for one in PublicState if selection.state in (None, one)} - {PublicState.ACTIVE}
     while True:
-        page = await engine.execute(ListExecutionSummariesArgs(filter=listed, cursor=cursor, limit=PAGE_RUNS))
-        yield [row for row in reversed(page.executions) if row.public_state in states]
+        page = await engine.execute(
+            ListExecutionSummariesArgs(filter=listed, cursor=cursor, limit=PAGE_RUNS, as_of=request.as_of)
+        )
+        yield [
+            row
+            for row in reversed(page.executions)
+            if row.public_state in states and (selection.state is None or row.changed_at <= request.as_of)
+        ]
         if (cursor := page.next_cursor) is None:
             return
 
@@ -100,8 +106,8 @@ async def run_all_now(
 
 
 def is_paged(request: StartBulkArgs) -> bool:
-    """Return whether the client must apply a bulk action itself. No failing run can be deleted."""
-    return request.filter.failing and request.act is not BulkAct.DELETE
+    """Return whether the client must apply a bulk action itself. None of those runs can be deleted."""
+    return bool(request.filter.unstorable) and request.act is not BulkAct.DELETE
 
 
 async def act_on_each(

@@ -102,6 +102,8 @@ class BulkPreview(Value):
     """The counted executions, if the request set ``with_ids``."""
     completed_left_out: Amount = 0
     """The number of matching completed runs that a bulk replay would skip. ``count`` excludes them."""
+    later_left_out: Amount = 0
+    """The number of runs that have begun to match after ``as_of``. ``count`` excludes them."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -154,7 +156,7 @@ class PreviewParentsArgs(Command[ParentsPreview]):
 class StartBulkArgs(Command[BulkView]):
     """Start a bulk action and process its first batch. The remaining batches run in the background.
 
-    Only runs that already exist are affected: ended runs for a replay or a deletion, unfinished runs for the
+    Only runs that already match are affected: ended runs for a replay or a deletion, unfinished runs for the
     other actions. A replay skips attached (not detached) children, which are replayed through their parents,
     unless the filter selects the children of a given parent. Without ``keep_journal``, it also skips
     completed runs, unless the filter names their state. A deletion lists each match that it cannot delete as
@@ -171,7 +173,7 @@ class StartBulkArgs(Command[BulkView]):
     """The maximum number of replayed executions that may be running or queued at the same time."""
     reason: Text = ""
     as_of: TimestampMs | None = None
-    """A cut-off time, such as the time of a preview. Executions submitted or ended later are excluded."""
+    """A cut-off time, such as the time of a preview. Runs that have begun to match later are excluded."""
     trust_journal: bool = False
     """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
     skips_completed: bool = False
@@ -201,14 +203,15 @@ class StartBulkArgs(Command[BulkView]):
         return replace(self, keep_journal=keep_journal, filter=criteria, skips_completed=False)
 
     def validate(self) -> None:
-        """Reject ``contains``, ``failing``, the options of a replay for other actions, and deleting all."""
-        if self.filter.failing:
+        """Reject unfit conditions, the options of a replay for other actions, and deleting all."""
+        for name in self.filter.unstorable:
+            runs = "failing runs" if name == "failing" else f"runs that wait for a {name}"
             raise InvalidInput(
-                "Failing runs have not ended, so they cannot be deleted. Cancel them first."
+                f"{runs.capitalize()} have not ended, so they cannot be deleted. Cancel them first."
                 if self.act is BulkAct.DELETE
-                else "A stored bulk action cannot select failing runs, because earlier releases could not "
+                else f"A stored bulk action cannot select {runs}, because earlier releases could not "
                 "read it. List the runs and act on each, as ff.runs, the command line and the page do.",
-                field="failing",
+                field=name,
                 rule="absent in a stored bulk action",
             )
         refuse_contains(self.filter)

@@ -75,7 +75,8 @@ class StateCounts(Value):
 class CountStatesArgs(Command[StateCounts]):
     """Count matching runs by state, in total and for each of the first 100 lanes.
 
-    Each count stops at 10,000, or after scanning ``rows_max`` runs if no index covers the filter.
+    Each count stops at 10,000. If no index covers the filter, it stops after scanning ``rows_max`` runs,
+    unless ten times as many, and at most 3,000, complete it.
     """
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)

@@ -9,7 +9,18 @@ import msgspec
 
 from flowfabric.contracts.base import Value
 from flowfabric.contracts.durations import parse_duration_ms, parse_time
-from flowfabric.contracts.ids import Amount, ExecutionId, FlowId, LaneId, Name, Tags, Text, TimestampMs
+from flowfabric.contracts.ids import (
+    Amount,
+    BudgetId,
+    ExecutionId,
+    FlowId,
+    LaneId,
+    Name,
+    QuotaPolicyId,
+    Tags,
+    Text,
+    TimestampMs,
+)
 from flowfabric.contracts.keyring import Secret
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.schedules import SCHEDULE_TAG
@@ -43,7 +54,10 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     state: PublicState | None = None
     lane: LaneId | None = None
     reason: Text | None = None
-    """A case-insensitive substring of the failure, retry or cancellation reason."""
+    """A case-insensitive substring of the failure, retry or cancellation reason, or of a failing try's error.
+
+    Each ``…`` separates parts that must all occur, so the label of a group finds its runs.
+    """
     reason_id: Name | None = None
     """The id of a failure group, as returned by ``list_failure_reasons``."""
     tags: Tags = msgspec.field(default_factory=dict)
@@ -74,8 +88,17 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     failing: bool = False
     """If true, match only executions with a step, a compensation or a handler that will be tried again.
 
-    ``reason`` then also searches that error, and ``reason_id`` names a group of failing executions.
+    ``reason_id`` then names a group of failing executions.
     """
+    budget: BudgetId | None = None
+    """If set, match only executions that wait for this budget."""
+    quota: QuotaPolicyId | None = None
+    """If set, match only executions that wait for this quota policy, under any of its keys."""
+
+    @property
+    def unstorable(self) -> list[str]:
+        """The conditions in use that a stored bulk action cannot have, because 0.2.0 could not read it."""
+        return [name for name in ("failing", "budget", "quota") if getattr(self, name)]
 
     @property
     def required_tags(self) -> dict[str, str]:

@@ -294,6 +294,8 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     """Whether to list the runs that ``contains`` cannot read too, for a caller that can decode them."""
     masks_secrets: bool = False
     """Whether to mask secrets before matching ``contains``. A server sets it from the caller's role."""
+    as_of: TimestampMs | None = None
+    """If set, leave out the runs that have begun to match after this time."""
 
     def __post_init__(self) -> None:
         cap_limit(self)

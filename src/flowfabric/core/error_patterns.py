@@ -106,12 +106,11 @@ def common_text(errors: Iterable[str]) -> str:
     columns = zip(*map(_WORD.findall, (first, *others)), strict=False)
 
     def common(_: re.Match[str]) -> str:
-        words = set(next(columns, ()))
+        words = set[str](next(columns, ()))
         if len(words) == 1:
             return words.pop()
-        # Addresses of one host still show it. It is enough to compare the first and the last in order.
-        shown = {pattern_of(word) for word in (min(words), max(words))} if words else set()
-        return shown.pop() if len(shown) == 1 else ELLIPSIS
+        shown = pattern_of(min(words, default=ELLIPSIS))  # The addresses of one host still show it.
+        return shown if shown == ELLIPSIS or all(pattern_of(one) == shown for one in words) else ELLIPSIS
 
     return _WORD.sub(common, first)
 

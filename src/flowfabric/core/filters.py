@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.failing import FailingTry
+from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
-from flowfabric.core.error_patterns import pattern_of
+from flowfabric.core.error_patterns import ELLIPSIS, pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.payloads.payload_marks import split_labels
@@ -59,14 +60,27 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
         and (criteria.until is None or ended_or_created_at(execution) < int(criteria.until))
         and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))
         and (not criteria.failing or bool(execution.failing))
-        and (criteria.reason is None or _has_reason(execution, criteria.reason.casefold(), criteria))
+        and (criteria.budget is None or _waits_for_budget(execution, criteria.budget))
+        and (criteria.quota is None or _waits_for_quota(execution, criteria.quota))
+        and (criteria.reason is None or _has_reason(execution, criteria.reason))
         and (criteria.reason_id is None or criteria.reason_id == _group_of(execution, criteria))
     )
 
 
-def _has_reason(execution: Execution, part: str, criteria: ExecutionFilter) -> bool:
-    errors = (call.error for call in execution.failing) if criteria.failing else ()
-    return any(_contains(reason, part) for reason in (reason_of(execution), *errors))
+def _waits_for_budget(execution: Execution, budget_id: str) -> bool:
+    return any(blocker.waits_for == budget_id for blocker in execution.blockers) or any(
+        wait.budget_id == budget_id for wait in execution.awaited_headroom
+    )
+
+
+def _waits_for_quota(execution: Execution, policy_id: str) -> bool:
+    own_id = quota_key_id_of(policy_id, execution.quota_key)
+    return any(blocker.waits_for in (policy_id, own_id) for blocker in execution.blockers)
+
+
+def _has_reason(execution: Execution, text: str) -> bool:
+    errors = (call.error for call in execution.failing)
+    return any(_contains(reason, text) for reason in (reason_of(execution), *errors))
 
 
 def _group_of(execution: Execution, criteria: ExecutionFilter) -> str:
@@ -81,7 +95,13 @@ def _has_tags(execution: Execution, required: dict[str, str]) -> bool:
     return any(required.items() <= (execution.tags | own).items() for own in merged)
 
 
-def _contains(reason: str, part: str) -> bool:
+def _contains(reason: str, text: str) -> bool:
+    """Return whether ``reason`` contains a text, ignoring case. A ``…``, as in a group's label, is a gap."""
+    parts = [part for part in text.casefold().split(ELLIPSIS) if part.strip()] or [text]
+    return all(_contains_part(reason, part) for part in parts)
+
+
+def _contains_part(reason: str, part: str) -> bool:
     """Return whether ``reason`` contains ``part`` outside any secrets that an earlier release has stored.
 
     Otherwise a caller could recover a secret one character at a time through repeated searches. Text that
@@ -95,6 +115,35 @@ def _contains(reason: str, part: str) -> bool:
         return found[0] if secret.casefold() in part else f"{found[0].removesuffix(secret)}*"
 
     return part in CANDIDATE.sub(unless_sought, mask(reason)).casefold()
+
+
+def matching_since(execution: Execution, criteria: ExecutionFilter) -> int:
+    """Return a time since which an execution has matched a filter that it matches now.
+
+    It may have matched earlier too, if it has left its state and returned to it.
+    """
+    if is_terminal(execution):
+        return ended_or_created_at(execution)
+    changed_at, calls = execution.last_transition_at, execution.failing
+    times = [(execution.due_at or changed_at) if execution.replay_count else execution.created_at]
+    if criteria.state or criteria.budget or criteria.quota or criteria.changed_after is not None:
+        times.append(changed_at)
+    if criteria.version:
+        times.append(execution.first_claimed_at or changed_at)
+    if criteria.held_back:
+        times.append(execution.held_back_since or changed_at)
+    # A failing execution changes its state at each try, but goes on matching these conditions.
+    if criteria.failing:
+        times.append(min(call.since for call in calls))
+    if criteria.retrying:
+        is_first_retry = execution.retry_count == 1 and execution.phase is LifecyclePhase.RUNNABLE
+        times.append(changed_at if is_first_retry else min((one.since for one in calls), default=changed_at))
+    if criteria.failing and criteria.reason_id is not None:
+        times.append(calls[0].error_since)
+    if criteria.reason is not None:
+        named = (call.error_since for call in calls if _contains(call.error, criteria.reason))
+        times.append(min(named, default=changed_at))
+    return max(times)
 
 
 def ended_or_created_at(execution: Execution) -> int:

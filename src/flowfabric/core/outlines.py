@@ -27,7 +27,7 @@ FIELDS_OF_CONDITION: Final = {
     "kind": "execution_kind",
     "state": "phase outcome blockers",
     "lane": "lane_id",
-    "reason": f"failure_reason cancellation_reason retry_reason {_RETRYING}",
+    "reason": f"failure_reason cancellation_reason retry_reason failing {_RETRYING}",
     "reason_id": "outcome reason_id execution_kind attempt replay_count failure_reason",
     "tags": "tags overlap",
     "since": "completed_at created_at",
@@ -38,6 +38,8 @@ FIELDS_OF_CONDITION: Final = {
     "retrying": _RETRYING,
     "held_back": "hold_back",
     "failing": "failing",
+    "budget": "blockers awaited_headroom",
+    "quota": "blockers quota_key",
     "flow_id": "flow_id",
     "parent_id": "parent",
     "schedule": "tags overlap",
@@ -45,6 +47,10 @@ FIELDS_OF_CONDITION: Final = {
     "version": "required_capabilities attempt journal_generation",
 }
 """The fields that ``filters.matches`` reads for each condition of a filter."""
+MATCHING_SINCE_FIELDS: Final = (
+    "phase created_at completed_at last_transition_at due_at replay_count retry_count started_at "
+    "restarted_at held_back_since failing"
+)
 
 
 def fields_of(criteria: ExecutionFilter) -> str:

@@ -19,6 +19,13 @@ class FailingCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     since: int
     failed_at: int
     next_try_at: int
+    regrouped_at: int = 0
+    """The time of the latest try whose error changed ``reason_id``, or 0."""
+
+    @property
+    def error_since(self) -> int:
+        """The time since which each try has failed with the same ``reason_id``."""
+        return self.regrouped_at or self.since
 
 
 class FailingMarker(Record):

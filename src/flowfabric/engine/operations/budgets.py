@@ -14,7 +14,7 @@ from flowfabric.contracts.spending import (
     Spender,
     TopSpenders,
 )
-from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, WAITING, WANTED, index_scope
+from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, index_scope
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     ADMIN,
@@ -27,6 +27,7 @@ from flowfabric.core.records import (
     share_keys,
 )
 from flowfabric.core.rules.shared.shares import with_shares
+from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes
 from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.shares import add_shares
@@ -75,11 +76,10 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
 
 
 async def _count_waiting(engine: Context, budget: Budget) -> int:
-    scopes = [(WANTED, index_scope(budget.budget_id, dimension)) for dimension in budget.largest_wanted]
-    if budget.closed_at is not None:
-        scopes.append((WAITING, budget.budget_id))
-    counts = [await engine.store.count_index(*scope, limit=WAITING_COUNTED) for scope in scopes]
-    return min(sum(counts), WAITING_COUNTED)
+    waiting = set[str]()
+    for scope in await budget_waiter_scopes(engine, budget.budget_id):
+        waiting.update(members(await engine.store.read_index(*scope, limit=WAITING_COUNTED)))
+    return min(len(waiting), WAITING_COUNTED)
 
 
 @operation(ListTopSpendersArgs)

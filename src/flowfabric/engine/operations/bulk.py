@@ -30,7 +30,8 @@ from flowfabric.contracts.states import PublicState, TerminalOutcome
 from flowfabric.contracts.waivers import WaiveExecutionArgs, WaiverEffect
 from flowfabric.core import indexes
 from flowfabric.core.commands import SaveBulkArgs
-from flowfabric.core.filters import ended_or_created_at
+from flowfabric.core.filters import ended_or_created_at, matching_since
+from flowfabric.core.outlines import MATCHING_SINCE_FIELDS
 from flowfabric.core.records import Bulk, BulkProgress, spread_identity
 from flowfabric.core.rules.bulk import view_of
 from flowfabric.core.state import is_terminal, public_state
@@ -62,7 +63,7 @@ ENDED_LATER: Final = (
     "The run ended after the deletion was requested, so it was kept. Delete again to remove it."
 )
 PREVIEWED_FIELDS: Final = (
-    "created_at completed_at overlap phase outcome blockers cancelled_by pause_reason hold_back"
+    f"{MATCHING_SINCE_FIELDS} overlap outcome blockers cancelled_by pause_reason hold_back"
 )
 ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
@@ -79,13 +80,16 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
-    ids, times, children, merged, completed = list[str](), list[int](), 0, 0, 0
+    ids, times, children, merged, completed, later = list[str](), list[int](), 0, 0, 0, 0
     effects = Counter[str]()
     async for matches in scan.batches(PREVIEWED_FIELDS):
         candidates = _unless_completed(matches) if args.skips_completed and not criteria.state else matches
         completed += len(matches) - len(candidates)
         selected, skipped = await _select(search, args.act, criteria, candidates)
-        selected = selected if args.as_of is None else _existing_at(args.as_of, selected)
+        if args.as_of is not None:
+            later += len(selected)
+            selected = _matching_at(args.as_of, selected, args.act, criteria)
+            later -= len(selected)
         ids += [one.execution_id for one in selected]
         times += map(ended_or_created_at, selected)
         children += skipped
@@ -101,6 +105,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         next_cursor=scan.next_cursor,
         children_left_out=children,
         completed_left_out=completed,
+        later_left_out=later,
         merged=merged,
         execution_ids=tuple(ids) if args.with_ids else (),
         effects=tuple(
@@ -221,7 +226,9 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         matches = await in_replay_order(engine, bulk, matches)
     selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
-    batch = {execution.execution_id: execution.replay_count for execution in _existing_at(until, selected)}
+    batch = {
+        one.execution_id: one.replay_count for one in _matching_at(until, selected, request.act, criteria)
+    }
     # A deletion must not pass over an execution in silence because it has ended a moment ago.
     late = [
         BulkRefusal(execution_id=one.execution_id, code=errors.ExecutionNotEligible.code, message=ENDED_LATER)
@@ -243,9 +250,14 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     )
 
 
-def _existing_at(until: int, executions: list[Outline]) -> list[Outline]:
-    """Leave out the executions that were submitted or have ended after a cut-off time."""
-    return [execution for execution in executions if ended_or_created_at(execution) <= until]
+def _matching_at(
+    until: int, matches: list[Outline], act: BulkAct, criteria: ExecutionFilter
+) -> list[Outline]:
+    """Leave out the executions that have begun to match after a cut-off time."""
+    if act is BulkAct.DELETE:  # It changes no unfinished execution, and must list each as a refusal.
+        return [one for one in matches if ended_or_created_at(one) <= until]
+    searched = _candidates(act, criteria)
+    return [one for one in matches if matching_since(one, searched) <= until]
 
 
 def _unless_completed(executions: list[Outline]) -> list[Outline]:

@@ -54,6 +54,7 @@ TALLIES_READ_MAX: Final = 5_000
 COUNT_MAX: Final = 10_000
 SNAPSHOT_MAX: Final = 100_000
 """The maximum number of unfinished executions that are counted from one snapshot of their indexes."""
+WHOLE_SCAN_MAX: Final = 3_000
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
 QUEUE_HEADS_MAX: Final = 5
@@ -131,32 +132,35 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
 
 async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) -> dict[str, CappedCount]:
     counts = {str(state): CappedCount(count=0) for state in PublicState}
-    if (
-        criteria.required_tags
-        or criteria.flow_id
-        or criteria.parent_id
-        or criteria.reason
-        or criteria.held_back
-        or criteria.failing
-    ):
-        # These filters usually match few executions, so one search gives the counts of all states.
-        scan = await search.scan(criteria, None, rows_max)
-        if scan.next_cursor is None:
+    states = list(PublicState) if criteria.state is None else [criteria.state]
+    by_state = [replace(criteria, state=state) for state in states]
+    if len(states) > 1 and not all([_is_covered(one, await search.plan(one)) for one in by_state]):
+        # One scan gives the counts of all states, if it reaches its end.
+        whole_max = await _whole_scan_max(search, await search.plan(criteria), rows_max)
+        if whole_max and (scan := await search.scan(criteria, None, whole_max)).next_cursor is None:
             matches = await scan.outlines(FIELDS_OF_CONDITION["state"])
             seen = Counter(str(public_state(execution)) for execution in matches)
             return {state: CappedCount(count=seen[state]) for state in counts}
-    states = list(PublicState) if criteria.state is None else [criteria.state]
-    counting = (_capped_count(search, replace(criteria, state=state), rows_max) for state in states)
+    counting = (_capped_count(search, one, rows_max, may_scan_all=len(states) == 1) for one in by_state)
     return counts | dict(zip(map(str, states), await asyncio.gather(*counting), strict=True))
 
 
-async def _capped_count(search: Search, criteria: ExecutionFilter, rows_max: int) -> CappedCount:
+async def _capped_count(
+    search: Search, criteria: ExecutionFilter, rows_max: int, *, may_scan_all: bool = True
+) -> CappedCount:
     plan = await search.plan(criteria)
     if _is_covered(criteria, plan):
         count = await search.count_rows(plan, COUNT_MAX + 1)
         return CappedCount(count=min(count, COUNT_MAX), exact=count <= COUNT_MAX)
-    scan = await search.scan(criteria, None, rows_max)
+    whole_max = may_scan_all and await _whole_scan_max(search, plan, rows_max)
+    scan = await search.scan(criteria, None, whole_max or rows_max)
     return CappedCount(count=len(await scan.outlines()), exact=scan.next_cursor is None)
+
+
+async def _whole_scan_max(search: Search, plan: Plan, rows_max: int) -> int | None:
+    """Return a limit under which all rows of a plan are scanned, or None if it has too many."""
+    whole_max = min(10 * rows_max, WHOLE_SCAN_MAX)
+    return whole_max if await search.count_rows(plan, whole_max + 1) <= whole_max else None
 
 
 def _is_covered(criteria: ExecutionFilter, plan: Plan) -> bool:

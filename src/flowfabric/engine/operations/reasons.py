@@ -36,7 +36,7 @@ REASONS_MAX: Final = 100
 
 If there are more, only the most recent failed executions are loaded and grouped by reason.
 """
-COMPARED_MAX: Final = 2_000
+COMPARED_MAX: Final = 1_000
 """The number of errors that one call compares for its labels, beyond the examples."""
 EXAMPLES: Final = 4
 _FAILED_FIELDS: Final = f"completed_at {FIELDS_OF_CONDITION['state']} {FIELDS_OF_CONDITION['reason_id']}"

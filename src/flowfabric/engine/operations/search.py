@@ -37,6 +37,7 @@ from flowfabric.core.state import blocking_detail, public_state
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.engine.operations import lists
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes, quota_waiter_scopes
 from flowfabric.engine.operations.lists import (
     INDEXES_OF_STATE,
     Group,
@@ -174,8 +175,13 @@ async def list_page(engine: Context, args: ListExecutionSummariesArgs, namespace
     )
     search = await Search.begin(engine, namespace)
     if criteria.contains is None:
-        return await search.page(criteria, args.cursor, args.limit, newest_first=args.newest_first)
-    return await search.page_with_text(criteria, args)
+        page = await search.page(criteria, args.cursor, args.limit, newest_first=args.newest_first)
+    else:
+        page = await search.page_with_text(criteria, args)
+    if args.as_of is None:
+        return page
+    earlier = [one for one in page.executions if filters.matching_since(one, criteria) <= args.as_of]
+    return page._replace(executions=earlier)
 
 
 @operation(FindIdsArgs)
@@ -322,24 +328,15 @@ class Search:
         elif criteria.flow_id is not None:
             read = self._flow_members(criteria.flow_id)
         elif plan.is_queue and (not cursor or is_by_submission):
-            needs_order = is_complete or is_by_submission
-            rows_max = SORTED_MAX if needs_order else min(SORTED_MAX, PAGES_SORTED * max(limit, 50))
-            is_small = await self.count_rows(plan, rows_max + 1) <= rows_max
-            snapshot = await self.snapshot(criteria, 2 * rows_max) if is_small else None
-            if snapshot is not None and (needs_order or newest_first):
-                plan, read = Plan([], order=BY_SUBMISSION), await self._sorted_by_submission(snapshot)
-            elif snapshot is not None:
-                plan, read = Plan([], is_queue=True), _reader_of(snapshot, descending=False)
-            elif is_small and not is_complete and (newest_first or is_by_submission):
-                # The state shares an index with another state, whose rows would make a snapshot too large.
-                read = await self._sorted_by_submission(await read(None, 2 * rows_max))
-                plan = Plan([], order=BY_SUBMISSION)
-            elif needs_order:
-                plan = await self.plan(criteria, BY_SUBMISSION)
-                if plan.is_queue:
-                    since = None if criteria.since is None else int(criteria.since)
-                    plan = Plan(self.everywhere(indexes.CREATED), since=since, order=BY_SUBMISSION)
-                read = self.reader(plan.ending_at(criteria.until))
+            plan, read = await self._order_queues(
+                criteria,
+                plan,
+                read,
+                limit,
+                newest_first=newest_first,
+                is_complete=is_complete,
+                is_by_submission=is_by_submission,
+            )
         read_from = {index for index, _ in plan.scopes}
         has_second_rows = not read_from.isdisjoint((indexes.CREATED, indexes.ACTIVE))
         tested = self._fields_of(criteria) + (" created_at lease" if has_second_rows else "")
@@ -359,6 +356,43 @@ class Search:
             ]
 
         return plan, read, keep
+
+    async def _order_queues(
+        self,
+        criteria: ExecutionFilter,
+        plan: Plan,
+        read: Read,
+        limit: int,
+        *,
+        newest_first: bool,
+        is_complete: bool,
+        is_by_submission: bool,
+    ) -> tuple[Plan, Read]:
+        """Replace a plan that reads queues with a snapshot or with submission order, as far as is needed."""
+        needs_order = is_complete or is_by_submission
+        rows_max = SORTED_MAX if needs_order else min(SORTED_MAX, PAGES_SORTED * max(limit, 50))
+        is_small = await self.count_rows(plan, rows_max + 1) <= rows_max
+        if is_small and (criteria.budget or criteria.quota):
+            # These plans read no state's index, and may have several rows of one execution.
+            return Plan([], order=BY_SUBMISSION), await self._sorted_by_submission(
+                await read(None, 2 * rows_max)
+            )
+        snapshot = await self.snapshot(criteria, 2 * rows_max) if is_small else None
+        if snapshot is not None and (needs_order or newest_first):
+            plan, read = Plan([], order=BY_SUBMISSION), await self._sorted_by_submission(snapshot)
+        elif snapshot is not None:
+            plan, read = Plan([], is_queue=True), _reader_of(snapshot, descending=False)
+        elif is_small and not is_complete and (newest_first or is_by_submission):
+            # The state shares an index with another state, whose rows would make a snapshot too large.
+            read = await self._sorted_by_submission(await read(None, 2 * rows_max))
+            plan = Plan([], order=BY_SUBMISSION)
+        elif needs_order:
+            plan = await self.plan(criteria, BY_SUBMISSION)
+            if plan.is_queue:
+                since = None if criteria.since is None else int(criteria.since)
+                plan = Plan(self.everywhere(indexes.CREATED), since=since, order=BY_SUBMISSION)
+            read = self.reader(plan.ending_at(criteria.until))
+        return plan, read
 
     async def snapshot(self, criteria: ExecutionFilter, rows_max: int) -> list[Row] | None:
         """Return one row for each unfinished execution in the filter's state and lane, from one snapshot.
@@ -434,6 +468,9 @@ class Search:
             return Plan(self.everywhere(indexes.TAGGED, term), order=BY_SUBMISSION)
         if criteria.flow_id is not None:
             return Plan([], is_queue=True)
+        if limit_id := criteria.budget or criteria.quota:
+            waiter_scopes = budget_waiter_scopes if criteria.budget else quota_waiter_scopes
+            return Plan(await waiter_scopes(self.engine, limit_id), is_queue=True)
         if criteria.failing:
             return self._plan_failing(criteria)
         if criteria.held_back:
@@ -535,7 +572,8 @@ class Search:
             return Plan(await self._scopes_of(lane, state), ("state", "lane", "since"), since)
         if criteria.reason is not None and await self.is_indexed():
             ended = await self._scopes_of(lane, *FAILED_STATES, PublicState.CANCELLED, PublicState.SKIPPED)
-            return Plan(ended + self.everywhere(indexes.TAGGED, filters.RETRYING), since=since)
+            retrying = self.everywhere(indexes.TAGGED, filters.RETRYING)
+            return Plan(ended + retrying + self.everywhere(indexes.FAILING), since=since)
         scopes = self.everywhere(indexes.CREATED)
         if since is not None:
             scopes += await self._scopes_of(

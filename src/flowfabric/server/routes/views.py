@@ -92,6 +92,8 @@ _DESCRIPTIONS: Final = {
     "changed_after": "like since, but applied to the latest state change",
     "held_back": "if true, only runs that a worker could not continue",
     "failing": "if true, only runs with a step, a compensation or a handler that will be tried again",
+    "budget": "only runs that wait for the budget with this id",
+    "quota": "only runs that wait for the quota policy with this id",
     "reason": "a substring of the reason",
     "families": "comma-separated event families",
 }

@@ -28,6 +28,7 @@ from flowfabric.server.ui.replay_choices import CHECKED_MAX, keep_journal_of, wi
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
+_LEFT_OUT: Final = " Left out: {} that began to match after the dialog had opened."
 _PAST_TENSE: Final = {
     BulkAct.REPLAY: "replayed",
     BulkAct.CANCEL: "cancelled",
@@ -67,12 +68,12 @@ async def delete_all(request: PageRequest) -> Dialog:
 async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Dialog:
     """Build the confirmation dialog of a bulk action.
 
-    The action covers only the executions that existed when the dialog was opened.
+    The action covers only the executions that already matched when the dialog was opened.
     """
     as_of = request.query_number("as_of", request.now)
     conditions = filter_of(request).at(as_of)
     skips_completed = bulk_act is BulkAct.REPLAY
-    counting = PreviewBulkArgs(act=bulk_act, filter=conditions, skips_completed=skips_completed)
+    counting = PreviewBulkArgs(act=bulk_act, filter=conditions, as_of=as_of, skips_completed=skips_completed)
     preview = await request.read(counting)
     namespaces = [request.namespace] if request.namespace else await request.namespaces()
 
@@ -95,14 +96,15 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             reason=reason,
             as_of=as_of,
         )
+        later = _LEFT_OUT.format(number(preview.later_left_out, "run")) if preview.later_left_out else ""
         if is_paged(bulk):
             progress = await act_on_each(request, bulk)
-            return paged_message(f"{number(progress.done, 'run')} {_PAST_TENSE[bulk_act]}", progress)
+            return paged_message(f"{number(progress.done, 'run')} {_PAST_TENSE[bulk_act]}", progress, later)
         started = await request.execute(bulk)
         message = f"{number(started.done, 'run')} {_PAST_TENSE[bulk_act]}"
         message += " so far" if started.state is BulkState.RUNNING else ""
         message += f", {started.refused:,} refused." if started.refused else "."
-        return FlashMessage(message, link=request.url(f"bulk/{started.bulk_id}"))
+        return FlashMessage(message + later, link=request.url(f"bulk/{started.bulk_id}"))
 
     dialog = Dialog(
         title=f"{bulk_act.title()} {number(preview, 'run')}?",
@@ -133,11 +135,11 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     return await with_replay_choices(request, dialog, ids, is_complete=is_complete)
 
 
-def paged_message(summary: str, progress: Progress) -> FlashMessage:
+def paged_message(summary: str, progress: Progress, ending: str = "") -> FlashMessage:
     """Return the message after an action that has no progress page to list its refusals."""
     if not progress.refused:
-        return FlashMessage(f"{summary}.")
-    return FlashMessage(f"{summary}, {progress.refused:,} refused. {progress.refusals[0].message}")
+        return FlashMessage(f"{summary}.{ending}")
+    return FlashMessage(f"{summary}, {progress.refused:,} refused. {progress.refusals[0].message}{ending}")
 
 
 async def _progress(request: PageRequest) -> BulkView:

@@ -99,7 +99,7 @@ class Chart(NamedTuple):
                     f'<title data-bar="{self.time_of(index)}">'
                     f"{self.start_of(index)}: {panel.shown(value)}</title></rect>"
                 )
-                parts.append(self._linked(bar, index, list_url) if list_url else bar)
+                parts.append(self._linked(bar, index, f"{list_url}&counted={value}") if list_url else bar)
         return "".join(parts)
 
     def _linked(self, bar: str, index: int, list_url: str) -> str:

@@ -23,6 +23,8 @@ from flowfabric.server.ui.routing import Context, page, route
 from flowfabric.server.ui.tags import required_tags
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from starlette.responses import Response
 
 FILTERS: Final = (
@@ -43,14 +45,11 @@ FILTERS: Final = (
     "failing",
     "idempotency_key",
     "parent",
+    "budget",
+    "quota",
 )
-ROWS_COUNTED: Final = 200
-"""The maximum number of executions to scan when counting the matches of a filter that no index covers.
-
-If there are more executions, the count is marked as inexact.
-"""
-CHILDREN_COUNTED: Final = 50
-"""The same limit for the children of one parent, which are scanned once for each state."""
+ROWS_COUNTED: Final = 300
+"""The number of executions that are scanned for each state, if no index covers the filter."""
 _FIELDS: Final = {"why": "reason_id", "flow": "flow_id", "parent": "parent_id"}
 
 
@@ -67,9 +66,22 @@ def filter_query(request: PageRequest) -> dict[str, Any]:
     for name in ("held_back", "failing"):
         if query.get(name, "").lower() in ("false", "0"):
             del query[name]  # It is no condition, so the page must not show it as one.
-    if text := query.pop("contains", "").strip():
-        query["contains"] = text  # Pasted text often has a space at its end.
+    for name in ("contains", "since", "until"):
+        if text := query.pop(name, "").strip():
+            query[name] = text  # Pasted text often has a space at its end.
     return query
+
+
+def _chips(filters: dict[str, Any]) -> Iterator[tuple[str, str, dict[str, Any]]]:
+    """Yield the name and value of each condition that has no field, and the filter without it."""
+    for name, values in filters.items():
+        if name == "tag":
+            for tag in values:
+                yield name, tag, filters | {"tag": [other for other in values if other != tag]}
+        elif name not in ("state", "kind", "lane", "since", "until", "contains"):
+            # With `failing`, `why` names a group of failing runs, which no other run belongs to.
+            removed = ("failing", "why") if name == "failing" else (name,)
+            yield name, values, filters | dict.fromkeys(removed)
 
 
 def filter_of(request: PageRequest) -> ExecutionFilter:
@@ -92,7 +104,7 @@ def filter_of(request: PageRequest) -> ExecutionFilter:
     "executions",
     "executions",
     "list_execution_summaries",
-    query=(*FILTERS, "cursor", "searched", "unreadable"),
+    query=(*FILTERS, "cursor", "searched", "unreadable", "counted"),
 )
 async def executions(request: PageRequest) -> Context:
     """Show one page of executions, with the count for each state or the progress of a search for a text."""
@@ -102,9 +114,13 @@ async def executions(request: PageRequest) -> Context:
     figures = await (_progress(request, listing) if conditions.contains else _counts(request, listing, state))
     listed = await request.read(listing)
     kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
-    explains_retention = not listed.executions and (not filters or "until" in filters)
+    gone = 0 if conditions.contains else _gone(request.query_number("counted", 0), figures["counts"], state)
+    explains_retention = gone or (not listed.executions and (not filters or "until" in filters))
     return {
         "filters": filters,
+        "chips": list(_chips(filters)),
+        "is_unfinished": conditions.open or conditions.held_back or bool(conditions.unstorable),
+        "gone": gone,
         "state": state,
         "listed": listed,
         "shown": await shown_states(request, listed.executions),
@@ -123,8 +139,6 @@ async def _counts(request: PageRequest, listing: ListExecutionSummariesArgs, sta
         if conditions.required_tags or conditions.flow_id or conditions.failing
         else ROWS_COUNTED
     )
-    if conditions.parent_id:
-        rows_max = CHILDREN_COUNTED
     counting = CountStatesArgs(
         filter=replace(conditions, state=None, retrying=False), by_lane=False, rows_max=rows_max
     )
@@ -140,6 +154,13 @@ async def _counts(request: PageRequest, listing: ListExecutionSummariesArgs, sta
         "held_back": counted.held_back,
         "failing": counted.failing,
     }
+
+
+def _gone(counted: int, counts: dict[str, CappedCount], state: str) -> int:
+    """Return how many of the endings that a statistic has counted are no longer those of stored runs."""
+    # The statistics count expired runs as failed.
+    listed = total([counts[state], counts["expired"]] if state == "failed" else [counts[state]])
+    return max(0, counted - listed.count) if listed.exact else 0
 
 
 async def _progress(request: PageRequest, listing: ListExecutionSummariesArgs) -> Context:

@@ -65,7 +65,9 @@ async def flow(request: PageRequest) -> Context:
         "flow": snapshot,
         "boxes": boxes,
         "shown": shown,
-        "states": Counter(shown[member.execution_id] for member in members),
+        # As in the lists that the numbers lead to, a held-back member also counts under its state.
+        "states": Counter(str(member.public_state) for member in members)
+        + Counter(state for state in shown.values() if state == HELD_BACK),
         "is_box": chosen < len(boxes),
         "members": boxes[chosen].members
         if chosen < len(boxes)

@@ -27,7 +27,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from flowfabric.contracts.journal import RetriedTries
     from flowfabric.core.records import Key
@@ -44,7 +44,7 @@ def note_failed_try(work: Work, execution: Execution, entry: JournalRecord) -> N
     if entry.failed_try is not None and entry.failed_try.is_last:
         _set_failing(work, execution, [one for one in calls if one is not earlier])
         return
-    calls = [replace(call, since=one.since) if one is earlier else one for one in calls if one.name]
+    calls = [_continuing(call, [one]) if one is earlier else one for one in calls if one.name]
     calls += [call] if earlier is None else []
     if len(calls) > FAILING_CALLS_MAX:
         # The call that is left out is tried before one that is kept, and is listed again if it fails. So the
@@ -93,11 +93,19 @@ def note_failed_attempt(work: Work, execution: Execution, error: str, next_try_a
     call = FailingCall(
         error=error,
         reason_id=_reason_id(execution, "", error),
-        since=min((one.since for one in execution.failing), default=work.now),
+        since=work.now,
         failed_at=work.now,
         next_try_at=next_try_at,
     )
-    _set_failing(work, execution, [call])
+    _set_failing(work, execution, [_continuing(call, execution.failing)])
+
+
+def _continuing(call: FailingCall, earlier: Sequence[FailingCall]) -> FailingCall:
+    """Return a call's new failure with the times since which the failures that it replaces have lasted."""
+    since = min((one.since for one in earlier), default=call.since)
+    alike = (one.error_since for one in earlier if one.reason_id == call.reason_id)
+    error_since = min(alike, default=call.since)
+    return replace(call, since=since, regrouped_at=0 if error_since == since else error_since)
 
 
 def note_progress(work: Work, execution: Execution) -> None:
