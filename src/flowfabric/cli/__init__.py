@@ -19,6 +19,7 @@ from flowfabric.cli.project import Project, applied_project
 from flowfabric.cli.reference import render_cli_reference
 
 if TYPE_CHECKING:
+    from argparse import Namespace
     from collections.abc import Iterator, Sequence
 
 __all__ = ["main", "render_cli_reference"]
@@ -62,6 +63,10 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
 
                 verb = getattr(import_module(module), name)
             check_ignored_options(arguments)
+            if _has_task_id(arguments):
+                from flowfabric.cli.task_ids import resolve_task_ids
+
+                run(resolve_task_ids(arguments))
             if "key_choice" in arguments and arguments.key is not None:
                 from flowfabric.cli.run_keys import run_with_key
 
@@ -70,6 +75,13 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
             return code if isinstance(code, int) else int(run(code))
 
     return run_guarded(run_verb)
+
+
+def _has_task_id(arguments: Namespace) -> bool:
+    from flowfabric.cli.values import TaskId
+
+    given = (*vars(arguments).values(), *getattr(arguments, "execution_ids", ()))
+    return any(isinstance(value, TaskId) for value in given)
 
 
 @contextmanager

@@ -165,11 +165,19 @@ def amount(text: str) -> tuple[str, int]:
     return name, whole(number)
 
 
+class TaskId(str):
+    """A bare UUID in the place of a run's id. It is looked up as a Celery task's before the command runs."""
+
+    __slots__ = ()
+
+
 def execution_id(text: str) -> str:
-    """Parse a full execution id."""
+    """Parse a full execution id, or a ``TaskId``."""
     from flowfabric.contracts.ids import parse_any_execution_id
     from flowfabric.errors import InvalidInput
 
+    if re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32}", text):
+        return TaskId(text)
     try:
         return parse_any_execution_id(text)
     except InvalidInput as error:

@@ -240,7 +240,7 @@ class ExecutionSummary(Value):
     flow_id: FlowId | None = None
     idempotency_key: str | None = None
     input_preview: str | None = None
-    """The first 512 bytes of the input as text, if the request set ``with_input``."""
+    """The first 512 bytes of the input, or of a Celery task's arguments, if ``with_input`` was set."""
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     parent_id: ExecutionId | None = None
     """The id of the parent, unless the run is detached."""

@@ -57,7 +57,7 @@ from flowfabric.core.payloads.coded_payloads import (
     wrap,
 )
 from flowfabric.core.payloads.payload_marks import array_length, embedded, joined_arrays, without_marks
-from flowfabric.engine.coded_inputs import LISTED_SUBMISSIONS, read_plain_inputs
+from flowfabric.engine.coded_inputs import LISTED_SUBMISSIONS, read_plain_inputs, with_whole_message
 from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
 from flowfabric.util.threads import ThreadPool
@@ -421,7 +421,15 @@ class _Coding:
             page = await execute(ListDeclarationsArgs(namespace=namespace, kind=kind))
             return [one.declaration for one in page.declarations if one.is_served or one.is_current]
 
-        return await read_plain_inputs(commands, declared, execute)
+        read, refusals = await read_plain_inputs(commands, declared, execute)
+        for position, command in enumerate(read):
+            try:
+                read[position] = await with_whole_message(
+                    command, partial(self.execute, namespace=caller_namespace)
+                )
+            except errors.InvalidInput as refusal:
+                refusals[position] = refusal
+        return read, refusals
 
 
 def payloads_in(result: object) -> Iterator[tuple[bytes | None, str | None]]:

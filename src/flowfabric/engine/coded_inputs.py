@@ -2,7 +2,7 @@
 
 The submission rule cannot read a coded input, so the process that encodes it fills the handler's templates.
 It also refuses a wrong input that may be merged, which would hold back the items of other submitters or
-replace their input.
+replace their input. Likewise, it puts a Celery task's corrected arguments into the task's message.
 """
 
 from __future__ import annotations
@@ -14,10 +14,13 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.children import SubmitChildrenArgs
-from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
+from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart, ReplayExecutionArgs
 from flowfabric.contracts.flows import SubmitFlowArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.overlap import OverlapAction
-from flowfabric.contracts.runs import FindRunArgs
+from flowfabric.contracts.reads import DescribeExecutionArgs
+from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs
+from flowfabric.core.payloads.celery_messages import ID_TAG, corrected_message
 from flowfabric.core.payloads.declared_inputs import require_fitting_input
 from flowfabric.core.payloads.key_templates import with_filled_templates
 
@@ -77,3 +80,21 @@ async def read_plain_inputs(
                     continue
             refusals[position] = refusal
     return filled, refusals
+
+
+async def with_whole_message(command: C, read: Callable[[Any], Awaitable[Any]]) -> C:
+    """Return a command in which a Celery task's corrected input is a whole message. ``read`` decodes.
+
+    Raises:
+        InvalidInput: see ``corrected_message``.
+    """
+    if not isinstance(command, ReplayExecutionArgs | ForkExecutionArgs) or command.input_payload is None:
+        return command
+    with suppress(errors.ExecutionNotFound, errors.Unauthorized):  # The command gets its own refusal.
+        # Any other run's old input is not decoded, because its key or its blob may be gone.
+        snapshot = await read(DescribeExecutionArgs(execution_id=command.execution_id))
+        if snapshot is not None and ID_TAG in snapshot.tags:
+            run = await read(ReadRunArgs(execution_id=command.execution_id, with_input=True))
+            data = corrected_message(run.input, command.input_payload, command.payload_encoding)
+            return replace(command, input_payload=data)
+    return command

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.packed import MSGPACK, pack, unpack
+from flowfabric.core.payloads.celery_messages import without_hidden_arguments
 from flowfabric.core.payloads.payload_schemas import ALIASES, LISTS_ARGUMENTS, OTHER_NAMES
 from flowfabric.errors import InvalidInput
 from flowfabric.util.answer_tokens import answer_token_spans, has_candidate, note_key_ids, token_start
@@ -42,7 +43,8 @@ class ValueMasks:
         self._knows_keys = False
 
     async def input(self, data: bytes, namespace: str, kind: str) -> bytes:
-        """Return an input with asterisks in its password fields."""
+        """Return an input with asterisks in its password fields, and for a Celery task's hidden arguments."""
+        data = without_hidden_arguments(data)
         text = await self.input_text(data.decode(errors=_LOSSLESS), namespace, kind)
         return text.encode(errors=_LOSSLESS)
 

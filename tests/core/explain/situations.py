@@ -32,6 +32,7 @@ from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
 from flowfabric.core.journal.left_steps import LeftStep
 from flowfabric.core.records.locks import LockHolder
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
+from flowfabric.errors import RunFailed
 
 SECOND, MINUTE, HOUR, DAY = 1_000, 60_000, 3_600_000, 86_400_000
 NOW = 1_000 * DAY
@@ -185,6 +186,7 @@ def votes(count):
     return Composite(body=Count(n=3, count_kind=CountKind.DISTINCT_SOURCES, waitpoints=("a",), **count))
 
 
+BY_CHILD = f"RunFailed: {RunFailed(execution_id=OTHER, reason='no stock')}"
 FAILED = {"failure_reason": "ValueError: no such postcode"}
 GPU = {"required_capabilities": ("big", "gpu")}
 ATTEMPT = record(
@@ -373,6 +375,13 @@ SITUATIONS = {
             (TerminalOutcome.SKIPPED, "dependency_impossible"),
         )
     },
+    "failed by a child": ended(TerminalOutcome.FAILED, failure_reason=BY_CHILD),
+    "skipped after a failed child": ended(
+        TerminalOutcome.SKIPPED,
+        cause=ended(
+            TerminalOutcome.FAILED, execution_id=OTHER, execution_kind="pay", failure_reason=BY_CHILD
+        ).execution,
+    ),
     "skipped": ended(
         TerminalOutcome.SKIPPED,
         cause=ended(TerminalOutcome.FAILED, execution_id=OTHER, execution_kind="pay", **FAILED).execution,

@@ -33,6 +33,7 @@ from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.events import Family, ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
 from flowfabric.contracts.journal import JournalEntry, ListStepsArgs, ReadJournalArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -51,7 +52,9 @@ from flowfabric.contracts.spending import Cost, ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import ReadStepsArgs, RunningStep, StepOrder
 from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
+from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.instants import shown_time
+from flowfabric.core.payloads.celery_messages import shown_notes, task_call
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -140,7 +143,7 @@ async def show(arguments: Namespace) -> int:
     lines = [*field_lines(_fields(report, now)), "", *_why(report)]
     for title, rows in _tables(report).items():
         lines += _section(title, rows)
-    lines += ["", "input", shown_payload(report.input, RESULT_CHARS), *_section(*_traceback(report))]
+    lines += ["", "input", _input(report, RESULT_CHARS), *_section(*_traceback(report))]
     if report.run.result is not None:
         lines += ["", "result", shown_payload(report.run.result, RESULT_CHARS)]
     return print_result(arguments, document, *lines)
@@ -161,7 +164,7 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
     steps = (await engine.execute(latest)).steps[::-1]
 
     result = [] if report.run.result is None else [shown_payload(report.run.result, SUMMARY_CHARS)]
-    outcome = [*_section("result", result), *_section("input", [shown_payload(report.input, SUMMARY_CHARS)])]
+    outcome = [*_section("result", result), *_section("input", [_input(report, SUMMARY_CHARS)])]
     tables = _tables(report)
     journal = tables.pop("journal", [])
     is_whole = 0 < len(journal) <= ROWS_SHOWN + 1
@@ -190,6 +193,11 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
 
 def _section(title: str, lines: list[str]) -> list[str]:
     return ["", title, *lines] if lines else []
+
+
+def _input(report: Report, size: int) -> str:
+    call = task_call(report.input)
+    return shown_payload(report.input, size) if call is None else shorten(printable(call.line()), size)
 
 
 def _why(report: Report) -> list[str]:
@@ -271,6 +279,9 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
     stage = "rolling back" if view.completed_at is None else "rolled back"
     if view.rollback and view.rollback.outcome == "success":
         stage = "on_end functions done"
+    tags = dict(report.snapshot.tags)
+    original_id = tags.pop(FORKED_FROM_TAG, None)
+    notes = shown_notes(report.notes, tags) if view.notes_version else None
     return [
         ("run", info.execution_id),
         ("handler", info.execution_kind),
@@ -288,13 +299,14 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("namespace", info.namespace),
         ("priority", info.priority),
         ("capabilities", ", ".join(report.snapshot.required_capabilities)),
-        ("tags", ", ".join(f"{key}={value}" for key, value in sorted(report.snapshot.tags.items()))),
+        ("tags", ", ".join(f"{key}={value}" for key, value in sorted(tags.items()))),
         ("lock", report.explanation.details.get("lock")),
         ("lock holder", report.explanation.details.get("lock_holder")),
         ("lock places", report.explanation.details.get("lock_places")),
         ("overlap", report.explanation.details.get("overlap")),
         ("failure hook", report.explanation.details.get("failure_hook")),
         ("hook of", report.explanation.details.get("hook_of")),
+        ("forked from", original_id),
         ("parent", report.parent_id),
         ("children", _counted({plain(state): count for state, count in report.children.items()})),
         ("cost", _counted(report.cost.own)),
@@ -304,7 +316,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("started", shown_time(info.started_at)),
         ("ended", shown_time(info.completed_at)),
         ("lease", lease and f"epoch {lease.lease_epoch}, {holder}"),
-        ("notes", shown_payload(report.notes, RESULT_CHARS) if view.notes_version else ""),
+        ("notes", shown_payload(notes, RESULT_CHARS)),
         ("progress", percent + (view.progress_message or "")),
         ("failure", _failure(view)),
         ("failed in step", view.failure_step),
@@ -365,7 +377,7 @@ def _tables(report: Report) -> dict[str, list[str]]:
 
 
 def _failure(ended: RunView | AttemptInfo) -> str:
-    return shown_failure(ended.failure_category, ended.failure_reason)
+    return shown_failure(ended.failure_category, awaited_words(ended.failure_reason or ""))
 
 
 def _event_details(event: dict[str, Any]) -> str:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.awaited_runs import awaited_ends
 from flowfabric.core.explain.blockers import explain_blocked
 from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
@@ -84,6 +85,7 @@ def named_executions(facts: Facts) -> list[str]:
     execution, lock = facts.execution, facts.lock
     groups = child_ids(facts), upstream_ids(facts), execution.awaited_executions, facts.deadlock
     ids = [execution_id for group in groups for execution_id in group[:RUNS_NAMED_MAX]]
+    ids += [end.execution_id for end in awaited_ends(execution.failure_reason)]
     if lock is not None:
         ids += lock.holder_ids[:RUNS_NAMED_MAX]
         if lock.has_room():

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.explaining import WaitingReason
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.awaited_runs import awaited_ends
 from flowfabric.core.explain.facts import Facts, Reason, ending, listing
 from flowfabric.core.journal.left_steps import LEFT_STEPS_MAX
 from flowfabric.core.rules.replays import replay_cap
@@ -13,7 +14,7 @@ from flowfabric.core.rules.shared.mailbox import unread_names
 from flowfabric.core.state import public_state
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from flowfabric.core.journal.left_steps import LeftStep
     from flowfabric.core.records import Execution
@@ -49,8 +50,22 @@ _CANCELLERS: Final = {
 
 
 def reason_words(reason: str) -> str:
-    """Return a stored failure or cancellation reason, in words if it is one of the engine's codes."""
-    return _REASONS.get(reason, reason)
+    """Return a stored failure or cancellation reason, in words if FlowFabric has written it."""
+    return _REASONS.get(reason) or awaited_words(reason)
+
+
+def awaited_words(reason: str, name: Callable[[str], str] | None = None) -> str:
+    """Return a reason with the ends of awaited runs that it quotes in words, or any other reason as it is.
+
+    ``name`` names a run by its id. Without it, only the first cause is given.
+    """
+    if not (ends := awaited_ends(reason)):
+        return reason
+    if name is None:
+        words = f"an awaited run {ends[-1].verb}"
+    else:
+        words = " because ".join(f"{name(end.execution_id)} {end.verb}" for end in ends)
+    return f"{words}: {reason_words(ends[-1].reason)}" if ends[-1].reason else words
 
 
 def outcome_words(state: str) -> str:
@@ -84,6 +99,8 @@ def explain_ended(facts: Facts) -> Reason:
         advice = "Fix the cause, and then replay the run."
     if left <= 0:
         advice = "Submit a new run if you need one: this one has reached its replay limit."
+    if awaited_ends(execution.failure_reason):
+        why = awaited_words(execution.failure_reason, facts.run)
     if cause is not None:
         upstream = f"{cause.execution_kind!r} ({cause.execution_id})"
         why = f"it depends on {upstream}, which {outcome_words(public_state(cause))}{ending(_why(cause))}"

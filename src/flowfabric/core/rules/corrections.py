@@ -19,11 +19,13 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
+from flowfabric.core.payloads.celery_messages import corrected_message, is_celery_run
+from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.declared_inputs import declared_signature, input_of, require_fitting_input
 from flowfabric.core.payloads.input_bindings import corrected_binding, fill_alike
 from flowfabric.core.payloads.key_templates import fill_declared
 from flowfabric.core.policies import merge_policies
-from flowfabric.core.records import Execution
+from flowfabric.core.records import Execution, Payload
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import merge_tags
 from flowfabric.core.rules.budgets.costs import change_limits
@@ -84,8 +86,12 @@ def corrected_submission(
         ReplayNotAllowed: the submitter has derived the lock from the old input, and no other is given.
     """
     assert args.input_payload is not None
+    data = args.input_payload
+    if is_celery_run(execution) and coded_header(data, args.payload_encoding) is None:
+        stored = work.read(Payload, execution.execution_id)
+        data = corrected_message(None if stored is None else stored.data, data, args.payload_encoding)
     submission = replace(
-        submission_of(execution, args.input_payload),
+        submission_of(execution, data),
         payload_encoding=args.payload_encoding,
         input_name=args.input_name,
         input_binding=args.input_binding,

@@ -18,6 +18,7 @@ from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
+from flowfabric.core.payloads.celery_messages import is_celery_run
 from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.costs import change_limits
@@ -93,6 +94,8 @@ def _keeps_journal(
     """
     if args.trust_journal or args.keep_journal is not None:
         return args.trust_journal or bool(args.keep_journal)
+    if is_celery_run(execution):
+        return not is_terminal(execution)
     is_completed = execution.outcome is TerminalOutcome.SUCCESS
     if not is_completed and execution.rollback is not None and execution.rollback.is_finished:
         return execution.compensations == execution.on_end_count

@@ -26,8 +26,10 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
+from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.outlines import fields_of, required_bytes
+from flowfabric.core.previews import input_preview
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
@@ -82,7 +84,6 @@ If there are more, it reads an index that is in submission order, and skips the 
 """
 ROWS_PER_BATCH: Final = 256
 """The number of executions that a scan loads together. Small batches stay in the processor's cache."""
-PREVIEW_BYTES: Final = 512
 PAYLOADS_PER_LOAD: Final = 50
 BY_SUBMISSION: Final = "s"
 """The prefix of cursors that use submission order instead of the order of the state's index."""
@@ -731,7 +732,7 @@ async def summarize(
     ids = [execution.execution_id for execution in executions] if with_input else []
     for start in range(0, len(ids), PAYLOADS_PER_LOAD):
         for payload in await load_all(engine.store, Payload, ids[start : start + PAYLOADS_PER_LOAD]):
-            previews[payload.execution_id] = filters.text_prefix(payload.data, PREVIEW_BYTES)
+            previews[payload.execution_id] = input_preview(payload.data)
     return tuple(
         project(
             ExecutionSummary,
@@ -744,7 +745,7 @@ async def summarize(
             ended_at=execution.completed_at,
             attempts=execution.attempt_count,
             retrying=filters.is_retrying(execution),
-            reason=filters.reason_of(execution),
+            reason=awaited_words(filters.reason_of(execution)),
             reason_id=filters.reason_id_of(execution),
             failure_step=filters.failure_step_of(execution),
             idempotency_key=execution.idempotency_key or None,

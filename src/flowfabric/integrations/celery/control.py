@@ -24,8 +24,9 @@ from flowfabric.client.submissions import Submissions
 from flowfabric.contracts import CancelExecutionArgs, FindRunArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.payloads.celery_messages import ID_TAG
 from flowfabric.integrations.celery import internals
-from flowfabric.integrations.celery.messages import ID_TAG, report_kind
+from flowfabric.integrations.celery.messages import report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code

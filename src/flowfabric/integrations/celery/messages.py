@@ -11,27 +11,17 @@ from celery.exceptions import ImproperlyConfigured
 from kombu import compression, serialization
 from kombu.utils import json as kombu_json
 
+from flowfabric.core.payloads.celery_messages import NOTE, REPORT_PREFIX, StoredMessage, hidden_texts
+from flowfabric.util.redaction import MASK
+
 if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
 
-ID_TAG: Final = "celery_id"
-NOTE: Final = "celery"
 _PICKLE: Final = "application/x-python-serialize"
 
 
-class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Message(StoredMessage, frozen=True, kw_only=True, omit_defaults=True):
     """A Celery message. Send it with the task's ``delay``, or with ``send_task``."""
-
-    headers: dict[str, Any]
-    body: str
-    queue: str
-    content_type: str = "application/json"
-    content_encoding: str = "utf-8"
-    is_base64: bool = False
-    compression: str | None = None
-    properties: dict[str, Any] = {}
-    exchange: str = ""
-    routing_key: str = ""
 
     def decoded_headers(self) -> dict[str, Any]:
         """Return the headers, with the dates and other types that Celery's JSON preserves."""
@@ -50,6 +40,13 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return the arguments, the keyword arguments and the canvas. Stored data is never unpickled."""
         accepted = serialization.prepare_accept_content(accept_content or ["json"]) - {_PICKLE}
         return serialization.loads(self.data(), self.content_type, self.content_encoding, accept=accepted)
+
+    def hiding_like(self, earlier: Message) -> Message:
+        """Return a retry that is shown with the texts of the earlier message's sender, which Celery drops."""
+        if not (texts := hidden_texts(earlier)):
+            return self
+        texts = texts if self.body == earlier.body else dict.fromkeys(texts, MASK)
+        return msgspec.structs.replace(self, properties=texts | self.properties)
 
 
 def message_of(
@@ -136,4 +133,4 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def report_kind(lane: str) -> str:
     """Return the name of the failure hook for a lane's messages, which that lane's workers run."""
-    return f"celery.report:{lane}"
+    return REPORT_PREFIX + lane

@@ -107,7 +107,8 @@ class Runs:
             if self._fits_same_run(leased, message, retries[-1], candidate):
                 following, delay_s = candidate, delay_s_of(retries[-1])
                 messages.remove(retries[-1])
-        for one in messages:
+        for sent in messages:
+            one = sent.hiding_like(first) if execution.held.is_retry(sent) else sent
             with explaining_size(one):
                 await leased.execute_unfenced(await creation_of(self._attachment, self._app.engine, one))
         if end.verdict in (Verdict.EXPIRED, Verdict.TERMINATED):

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
+from flowfabric.core.payloads.celery_messages import ID_TAG
 from flowfabric.integrations.celery import internals
-from flowfabric.integrations.celery.messages import ID_TAG, Message, message_of, report_kind
+from flowfabric.integrations.celery.messages import Message, message_of, report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.user_warnings import warn

@@ -21,12 +21,16 @@ from flowfabric.contracts.reads import (
     ListExecutionsResult,
     ListExecutionSummariesArgs,
     ReadExecutionContextArgs,
+    ReadExecutionInfoArgs,
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiveExecutionArgs
+from flowfabric.core.awaited_runs import AwaitedEnd, awaited_ends
 from flowfabric.core.explain.endings import reason_words
+from flowfabric.core.payloads.celery_messages import shown_notes, task_call
+from flowfabric.core.previews import input_preview
 from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.history import read_logs
 from flowfabric.server.ui.inbox import form_of
@@ -37,6 +41,7 @@ from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.run_events import read_events
 from flowfabric.server.ui.signals import sendable_signals
+from flowfabric.server.ui.tags import original_of, without_origin
 from flowfabric.server.ui.timeline.page import QUERY as TIMELINE_QUERY
 from flowfabric.server.ui.timeline.page import read_timeline
 
@@ -90,6 +95,8 @@ async def execution(request: PageRequest) -> Context:
     attempt = request.query_number("attempt", run.current_attempt_index)
     output, last_frame, has_more = await _output(request, attempt)
     is_over, failed_children = run.public_state in ENDED, await _failed_children(request)
+    data = (await request.read(ReadExecutionContextArgs(execution_id=execution_id))).input_payload
+    notes = (await request.read(ReadNotesArgs(execution_id=execution_id))).document
     return {
         "snapshot": snapshot,
         "run": run,
@@ -100,11 +107,16 @@ async def execution(request: PageRequest) -> Context:
         "has_unfit_input": has_unfit_input(explanation),
         "is_retrying": await _is_retrying(request, run),
         "failure": reason_words(run.failure_reason),
+        "awaited": await _awaited(request, run),
         "questions": (await request.read(ListQuestionsArgs(execution_id=execution_id))).questions,
         "form_of": form_of,
         "signals": {} if is_over else await sendable_signals(request),
-        "input": (await request.read(ReadExecutionContextArgs(execution_id=execution_id))).input_payload,
-        "notes": (await request.read(ReadNotesArgs(execution_id=execution_id))).document,
+        "input": data,
+        "input_preview": input_preview(data),
+        "task_call": task_call(data),
+        "notes": shown_notes(notes, snapshot.tags),
+        "original_id": original_of(snapshot.tags),
+        "tags": without_origin(snapshot.tags),
         "cost": await request.read(ReadCostArgs(execution_id=execution_id)),
         "family": await _family(request),
         "failed_children": failed_children,
@@ -118,6 +130,15 @@ async def execution(request: PageRequest) -> Context:
         **await read_events(request),
         **await read_timeline(request, failed_children.values()),
     }
+
+
+async def _awaited(request: PageRequest, run: RunView) -> list[tuple[AwaitedEnd, str | None]]:
+    """Return the ends of the runs that made this one fail, each with its kind unless it was deleted."""
+    ends = [end._replace(reason=reason_words(end.reason)) for end in awaited_ends(run.failure_reason)]
+    infos = [await request.execute(ReadExecutionInfoArgs(execution_id=end.execution_id)) for end in ends]
+    return [
+        (end, None if info is None else info.execution_kind) for end, info in zip(ends, infos, strict=True)
+    ]
 
 
 async def _is_retrying(request: PageRequest, run: RunView) -> bool:

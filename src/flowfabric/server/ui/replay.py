@@ -11,8 +11,10 @@ from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, Replay
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.core.payloads.celery_messages import ID_TAG, task_call
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.server.problems import refused
+from flowfabric.server.ui.celery_forms import TaskArgumentsForm
 from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.input_forms import ArgumentsForm
 from flowfabric.server.ui.replay_choices import keep_journal_of, with_replay_choices
@@ -78,6 +80,7 @@ async def replay(request: PageRequest) -> Dialog:
         template="replay_execution",
         context={
             "is_held": is_held,
+            "task_call": task_call(run.input) if ID_TAG in run.tags else None,
             "explanation": explanation,
             "has_completed": run.public_state == "completed",
             "misfits_journal": JOURNAL_MISFIT in explanation.sentence,
@@ -97,6 +100,10 @@ async def _input_form(request: PageRequest, run: RunView) -> PayloadForm | None:
         or "json" not in (run.input_encoding or "json").lower()
     ):
         return None
+    if ID_TAG in run.tags and (call := task_call(run.input)) is not None:
+        return (
+            TaskArgumentsForm(request, call, run.input) if call.is_readable and not call.is_report else None
+        )
     snapshot = await request.read(DescribeExecutionArgs(execution_id=run.execution_id))
     page = await request.read(ListDeclarationsArgs(namespace=snapshot.namespace, kind=run.execution_kind))
     declaration = next((info.declaration for info in page.declarations if info.is_current), None)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs
+from flowfabric.core.payloads.celery_messages import is_celery_run
 from flowfabric.core.rules.replays import is_undone
 from flowfabric.engine.operations.bulk import refusals_among
 from flowfabric.engine.operations.lists import load_executions
@@ -35,6 +36,7 @@ class ReplayChoices(NamedTuple):
     """The offered values of the form field ``journal``, and their refusals among the checked runs."""
 
     offered: list[str]
+    """Empty for Celery tasks, which have no journal."""
     refusals: dict[str, list[BulkRefusal]]
     checked: int
     is_complete: bool
@@ -84,6 +86,10 @@ async def with_replay_choices(
     if needs_other_lock:
         offered.insert(0, "keep")
     runs = await load_executions(request.engine, ids, request.namespace)
+    # The runs of one handler or of one group of failures are alike, even those that were not checked.
+    is_uniform = is_complete or request.query("kind") or request.query("why")
+    if runs and is_uniform and all(map(is_celery_run, runs)):
+        offered, needs_other_lock = [], False
     rollbacks = sum(run.rollback is not None and not is_undone(run) for run in runs)
     choices = ReplayChoices(offered, refusals, len(ids), is_complete, rollbacks, needs_other_lock, by_rule)
     return replace(dialog, context={**dialog.context, "replay": choices})

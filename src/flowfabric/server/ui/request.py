@@ -28,7 +28,7 @@ from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path
 from flowfabric.server.ui.held_back_notice import notice_of, sentences
-from flowfabric.server.ui.tags import shown_tags, with_tag
+from flowfabric.server.ui.tags import original_of, shown_tags, with_tag
 from flowfabric.server.ui.times import zoned, zoned_phrase
 from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.util.version import installed_version
@@ -274,6 +274,7 @@ def _templates() -> jinja2.Environment:
     templates.filters.update(functions, short=short_execution_id)
     templates.filters.update(duration=shown_duration, utc=shown_time, zoned=zoned, zoned_phrase=zoned_phrase)
     templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
+    templates.globals.update(original_of=original_of)
     templates.globals.update(VERSION=installed_version(), STORE_FORMAT=STORE_FORMAT)
     templates.filters.update(notice=notice_of, sentences=sentences)
     return templates

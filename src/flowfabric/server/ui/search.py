@@ -13,6 +13,7 @@ from flowfabric import errors
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.reads import DescribeExecutionArgs, FindIdsArgs, ListExecutionSummariesArgs
+from flowfabric.core.payloads.celery_messages import ID_TAG, REPORT_PREFIX
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.executions import FILTERS, filter_query
 from flowfabric.server.ui.request import PageRequest
@@ -36,7 +37,8 @@ async def search(request: PageRequest) -> Response:
 async def _find(request: PageRequest, term: str, filters: dict[str, Any]) -> str:
     """Return the URL for the first reading of a term that matches: id, key, kind, tags, or else reason.
 
-    An id or a key names executions regardless of the list's filters. The other readings narrow the list.
+    An id, which may be a Celery task's, or a key names executions regardless of the list's filters. The other
+    readings narrow the list.
     """
     execution_id = uuid = None
     with suppress(errors.InvalidInput):
@@ -52,6 +54,8 @@ async def _find(request: PageRequest, term: str, filters: dict[str, Any]) -> str
     keyed = await _first_matches(request, idempotency_key=term)
     if len(keyed) > 1:
         return request.url("executions", idempotency_key=term)
+    if not keyed and (address := await _celery_task(request, term)):
+        return address
     if found := (keyed[0] if keyed else execution_id):
         # The page of an unknown id says why the execution may be missing.
         return request.execution_url(found)
@@ -63,6 +67,17 @@ async def _find(request: PageRequest, term: str, filters: dict[str, Any]) -> str
         # A term that found nothing stays behind as a reason, and would hide the new term's executions.
         narrowed["reason"] = None
     return request.url("executions", **{**filters, **(narrowed or {"reason": term})})
+
+
+async def _celery_task(request: PageRequest, task_id: str) -> str | None:
+    """Return the URL of a Celery task's run, or of the list of its runs if a retry has made several."""
+    if not await _first_matches(request, tags={ID_TAG: task_id}):
+        return None
+    listed = await request.execute(ListExecutionSummariesArgs(filter=ExecutionFilter(tags={ID_TAG: task_id})))
+    runs = [run for run in listed.executions if not run.execution_kind.startswith(REPORT_PREFIX)]
+    if len(runs) == 1 and listed.next_cursor is None:
+        return request.execution_url(runs[0].execution_id)
+    return request.url("executions", tag=f"{ID_TAG}={task_id}")
 
 
 async def _kind_or_tags(request: PageRequest, term: str, parameters: list[str]) -> dict[str, Any]:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from flowfabric import errors
 from flowfabric.contracts.executions import TRACE_TAGS
+from flowfabric.contracts.forks import FORKED_FROM_TAG
+from flowfabric.contracts.ids import parse_execution_id
 from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
 from flowfabric.server.problems import refused
 
@@ -32,6 +36,18 @@ def with_tag(parameters: Sequence[str], key: str, value: str) -> list[str]:
 
 
 def shown_tags(tags: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return the tags for a row of a list: the user's first, and none that only carry a trace."""
-    shown = [tag for tag in tags.items() if tag[0] not in TRACE_TAGS.values()]
+    """Return the tags for a row of a list: the user's first, and none for a trace or a fork's origin."""
+    shown = [tag for tag in without_origin(tags).items() if tag[0] not in TRACE_TAGS.values()]
     return sorted(shown, key=lambda tag: (tag[0].startswith(ENGINE_TAG_PREFIX), tag))
+
+
+def original_of(tags: Mapping[str, str]) -> str | None:
+    """Return the id of the run of which a run with these tags is a fork, or None."""
+    with suppress(errors.InvalidInput):  # A submitter may set any tag.
+        return parse_execution_id(tags.get(FORKED_FROM_TAG, ""))
+    return None
+
+
+def without_origin(tags: Mapping[str, str]) -> dict[str, str]:
+    """Return the tags except a fork's origin, which is shown as a link."""
+    return {key: value for key, value in tags.items() if key != FORKED_FROM_TAG or not original_of(tags)}
