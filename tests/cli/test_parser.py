@@ -40,7 +40,7 @@ def test_an_empty_variable_that_names_the_store_is_refused(
         ["submit"],
         ["list", "--state", "asleep"],
         ["show", "no-id"],
-        ["show", "01997b3e-0000-7000-8000-000000000000"],
+        ["show", "01997b3e-0000-7000-8000"],
         ["submit", "greet", "--delay", "soon"],
         ["worker", "app:ff", "--concurrency", "0"],
         ["list", "--url", ""],
