@@ -61,6 +61,7 @@ class Registration:
         self._is_registered = False
         self._replaced: set[str] = set()
         """The handler kinds that were replaced since the worker last registered."""
+        self._stuck_slots: dict[str, int] = {}
 
     @property
     def is_registered(self) -> bool:
@@ -93,6 +94,12 @@ class Registration:
     def drain(self) -> None:
         """Mark the worker as draining in the registry."""
         self.change(replace(self._worker, draining=True))
+
+    def report_stuck_slots(self, counts: dict[str, int]) -> None:
+        """Send the numbers of slots that stopped runs hold, by kind, if they have changed."""
+        if counts != self._stuck_slots:
+            self._stuck_slots = counts
+            self._changed.set()
 
     def change(self, worker: RegisterWorkerArgs, replaced: Iterable[str] = ()) -> None:
         """Replace the worker's registration details, and send them promptly.
@@ -132,6 +139,7 @@ class Registration:
             # The engine of a server's client removes nothing.
             own_retention=getattr(self._engine, "own_retention", None),
             reads_stored_retention=True,
+            stuck_slots=self._stuck_slots,
         )
         if current != self._worker:
             self.change(current)

@@ -7,7 +7,7 @@ this worker.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from typing import TYPE_CHECKING, Final
@@ -39,11 +39,12 @@ class Slots:
     Attributes:
         taken: the number of slots in use.
         lent: the number of handlers that have lent their slot while they wait for other executions.
-        lingering: the number of taken slots that belong to threads whose handlers have ended.
+        lingering_kinds: the number of taken slots that belong to threads whose handlers have ended, by kind.
     """
 
     def __init__(self, size: int, changed: Callable[[], None]) -> None:
-        self.lent = self.lingering = 0
+        self.lent = 0
+        self.lingering_kinds = Counter[str]()
         self._size = size
         self._changed = changed
         self.taken = 0
@@ -54,6 +55,11 @@ class Slots:
 
         These handlers take priority over new handlers.
         """
+
+    @property
+    def lingering(self) -> int:
+        """The number of taken slots that belong to threads whose handlers have ended."""
+        return self.lingering_kinds.total()
 
     @property
     def free(self) -> int:
@@ -80,12 +86,12 @@ class Slots:
         self._size = size
         self._return()
 
-    def take(self, own: Slots | None = None) -> Slot:
+    def take(self, own: Slots | None = None, kind: str = "") -> Slot:
         """Take a slot for a handler that is starting, and one of its ``own`` pool if it has one."""
         self.taken += 1
         if own is not None:
             own.taken += 1
-        return Slot(self, own)
+        return Slot(self, own, kind)
 
     def give(self) -> None:
         """Release one slot."""
@@ -118,8 +124,8 @@ class Slots:
 class Slot:
     """The slot of one handler."""
 
-    def __init__(self, slots: Slots, own: Slots | None) -> None:
-        self._slots, self._own = slots, own
+    def __init__(self, slots: Slots, own: Slots | None, kind: str) -> None:
+        self._slots, self._own, self._kind = slots, own, kind
         self._is_held = True
         self._is_over = False
         self._taking_back: asyncio.Lock | None = None
@@ -185,7 +191,7 @@ class Slot:
         if not self._is_held:
             self._slots.lent -= 1
         elif self._threads:
-            self._slots.lingering += 1
+            self._slots.lingering_kinds[self._kind] += 1
             loop = asyncio.get_running_loop()
             self._lingering = loop.call_later(LINGER_S, self._stop_lingering, context=Context())
         else:
@@ -195,7 +201,7 @@ class Slot:
         if self._lingering is not None:
             self._lingering.cancel()
             self._lingering = None
-            self._slots.lingering -= 1
+            self._slots.lingering_kinds[self._kind] -= 1
             self._give()
 
     def _give(self) -> None:

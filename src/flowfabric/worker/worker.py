@@ -12,6 +12,7 @@ import logging
 import os
 import socket
 import time
+from collections import Counter
 from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
@@ -482,15 +483,18 @@ class Worker:
                     return
 
     async def _watch_slots(self) -> None:
-        """Note since when stopped runs have held every slot, and log that once it has lasted for a lease.
+        """Report the slots that stopped runs hold, and log once they have held every slot for a lease.
 
         Such a run has a thread that cannot be killed, or a coroutine that outlasts its cancellation.
         """
         state, lease_s, logged = self._claims, self.options.lease_ttl_ms / 1_000, None
         while True:
             await asyncio.sleep(lease_s / SLOT_CHECKS_PER_LEASE)
-            unwinding = sum(slot.is_in_use and lease.is_interrupted for lease, slot in self._running.values())
-            if state.has_ended or unwinding + self._slots.lingering < self.options.concurrency:
+            unwinding = [one for one, slot in self._running.values() if slot.is_in_use and one.is_interrupted]
+            # The store already counts a run that still has its lease.
+            unleased = Counter(one.claim.execution_kind for one in unwinding if not one.is_open)
+            self._registration.report_stuck_slots(dict(unleased + self._slots.lingering_kinds))
+            if state.has_ended or len(unwinding) + self._slots.lingering < self.options.concurrency:
                 state.stuck_since = None
             elif state.stuck_since is None:
                 state.stuck_since = time.monotonic()
@@ -683,7 +687,7 @@ class Worker:
             lease.watches_timeout = self._watches_timeouts
             if self._stays and (sleep_ms := self._stays.get(lease.claim.execution_kind)):
                 self._allow_stay(lease, sleep_ms)
-            slot = self._slots.take(pools.get(lease.claim.execution_kind))
+            slot = self._slots.take(pools.get(lease.claim.execution_kind), lease.claim.execution_kind)
             if pools:
                 self._handler_slots.note_start(lease.claim.execution_kind)
             if needs_process := lease.claim.execution_kind in self._claim_args.process_kinds:

@@ -12,7 +12,7 @@ from flowfabric.cli.output import (
     table,
 )
 from flowfabric.cli.session import execute, read_with_time, run
-from flowfabric.contracts.workers import ListWorkersArgs, MarkWorkerDeadArgs, WorkerMarkedDead
+from flowfabric.contracts.workers import ListWorkersArgs, MarkWorkerDeadArgs, WorkerInfo, WorkerMarkedDead
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -39,7 +39,7 @@ async def _list(arguments: Namespace) -> int:
             worker.worker_instance_id,
             worker.worker_id,
             "silent" if not worker.alive else "draining" if worker.draining else "alive",
-            f"{worker.held_leases}/{worker.concurrency or '?'}",
+            _busy(worker),
             shown_age(worker.last_heartbeat_ms, now),
             ", ".join(worker.capabilities),
             ", ".join(worker.lanes),
@@ -48,6 +48,12 @@ async def _list(arguments: Namespace) -> int:
     ]
     lines = table(["INSTANCE", "WORKER", "STATE", "RUNS", "LAST SEEN", "CAPABILITIES", "LANES"], rows)
     return print_page(arguments, page, lines, page.next_cursor)
+
+
+def _busy(worker: WorkerInfo) -> str:
+    stuck = sum(worker.stuck_slots.values())
+    busy = f"{(worker.held_leases or 0) + stuck}/{worker.concurrency or '?'}"
+    return f"{busy} ({stuck} stopped)" if stuck else busy
 
 
 async def _mark_dead(arguments: Namespace) -> int:

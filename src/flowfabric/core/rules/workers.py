@@ -96,6 +96,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         runs_duties=args.runs_duties,
         own_retention=args.own_retention,
         reads_stored_retention=args.reads_stored_retention,
+        stuck_slots=dict(sorted(args.stuck_slots.items())),
     )
     work.add(worker)
     outcome = WorkerRegistered if existing is None else WorkerRefreshed
