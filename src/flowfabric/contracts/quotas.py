@@ -7,6 +7,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
+from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.ids import (
     Amount,
     AttemptIndex,
@@ -177,6 +178,8 @@ class QuotaKeys(Value):
     """
 
     keys: tuple[QuotaKeyUsage, ...]
+    waiting: CappedCount = CappedCount(count=0)
+    """The number of executions that wait for the policy, with any key or without one."""
 
 
 class ListQuotaKeysArgs(Command[QuotaKeys]):

@@ -22,7 +22,12 @@ from flowfabric.cli.unknown_names import dimensions_of, warn_of_unknown
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.client.budgets import Budget, Quota, budget_creation, quota_creation
 from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
-from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPolicyCreated, QuotaPolicyLimits
+from flowfabric.contracts.quotas import (
+    ListQuotaKeysArgs,
+    ListQuotaPoliciesArgs,
+    QuotaPolicyCreated,
+    QuotaPolicyLimits,
+)
 from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
@@ -242,15 +247,18 @@ def _rate(limits: QuotaPolicyLimits) -> str:
 async def _show_quota(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         quota = Quota(engine, arguments.namespace, arguments.name)
-        limits, keys = await quota.limits(), await quota.busiest_keys()
+        limits = await quota.limits()
+        use = await engine.execute(ListQuotaKeysArgs(quota_policy_id=limits.quota_policy_id))
     fields = [
         ("name", limits.name or limits.quota_policy_id),
         ("id", limits.quota_policy_id),
         ("rate", _rate(limits)),
         ("at once", limits.max_concurrent or "no limit"),
         ("running", limits.active),
+        ("waiting", f"{use.waiting.count}{'' if use.waiting.exact else '+'}"),
         *override_fields(limits.overrides),
     ]
-    rows = [[usage.key, usage.active, usage.waiting, usage.begun] for usage in keys]
+    rows = [[usage.key, usage.active, usage.waiting, usage.begun] for usage in use.keys]
     busiest = table(["KEY", "RUNNING", "WAITING", "BEGUN"], rows, flexible=0) if rows else []
-    return print_result(arguments, {**to_wire(limits), "busiest_keys": keys}, *field_lines(fields), *busiest)
+    document = {**to_wire(limits), "waiting": use.waiting, "busiest_keys": use.keys}
+    return print_result(arguments, document, *field_lines(fields), *busiest)

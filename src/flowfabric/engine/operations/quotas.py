@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.quotas import (
     CheckAdmissionArgs,
@@ -43,6 +44,8 @@ If the quota has more free slots than this, those executions run concurrently an
 matter.
 """
 WAITING_MAX: Final = 10_000
+KEYS_COUNTED: Final = 100
+"""The number of keys whose waiting executions are added up for a quota policy."""
 KEYS_PAGE: Final = 250
 
 
@@ -141,12 +144,26 @@ async def list_quota_policies(
 async def list_quota_keys(engine: Context, args: ListQuotaKeysArgs, envelope: Envelope) -> QuotaKeys:
     """Return the busiest keys of a quota policy. The result is empty if the policy does not exist."""
     store, keys = engine.store, []
-    rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=args.limit, descending=True)
-    for quota in await load_all(store, QuotaPolicy, members(rows)):
-        if envelope.namespace in (None, quota.namespace):
-            scopes = (quota.quota_policy_id, quota.quota_policy_id + RESUMING) if quota.waiting else ()
-            waiting = sum([await store.count_index(WAITING, scope, limit=WAITING_MAX) for scope in scopes])
-            keys.append(
-                QuotaKeyUsage(key=quota.quota_key, active=quota.active, waiting=waiting, begun=quota.admitted)
-            )
-    return QuotaKeys(keys=tuple(sorted(keys, key=lambda key: -key.waiting)))
+    policy = await load_one(store, QuotaPolicy, quota_identity(args.quota_policy_id))
+    if policy is None or envelope.namespace not in (None, policy.namespace):
+        return QuotaKeys(keys=())
+    # The keys with waiting executions come first.
+    limit = max(args.limit, KEYS_COUNTED)
+    rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=limit + 1, descending=True)
+    copies = await load_all(store, QuotaPolicy, members(rows))
+    for quota in copies[:limit]:
+        waiting = await _count_waiting(engine, quota) if quota.waiting else 0
+        keys.append(
+            QuotaKeyUsage(key=quota.quota_key, active=quota.active, waiting=waiting, begun=quota.admitted)
+        )
+    counts = [await _count_waiting(engine, policy), *(key.waiting for key in keys)]
+    is_exact = max(counts) < WAITING_MAX and not any(quota.waiting for quota in copies[limit:])
+    return QuotaKeys(
+        keys=tuple(sorted(keys, key=lambda key: -key.waiting)[: args.limit]),
+        waiting=CappedCount(count=sum(counts), exact=is_exact),
+    )
+
+
+async def _count_waiting(engine: Context, quota: QuotaPolicy) -> int:
+    scopes = quota.quota_policy_id, quota.quota_policy_id + RESUMING
+    return sum([await engine.store.count_index(WAITING, scope, limit=WAITING_MAX) for scope in scopes])

@@ -10,6 +10,7 @@ from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPoliciesPage
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.server.ui.forms import edited_limit
 from flowfabric.server.ui.overrides import removal_dialog
+from flowfabric.server.ui.quotas import read_use
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.spending import spending_charts
@@ -24,7 +25,12 @@ async def _read_lists(request: PageRequest) -> tuple[BudgetsPage, QuotaPoliciesP
     )
 
 
-@page("budgets", "budgets", "list_budgets", probe=_read_lists, query=("cursor", "quotas", "top", "since"))
+async def _probe(request: PageRequest) -> object:
+    listed, quotas = await _read_lists(request)
+    return listed, quotas, await read_use(request, quotas)
+
+
+@page("budgets", "budgets", "list_budgets", probe=_probe, query=("cursor", "quotas", "top", "since"))
 async def budgets(request: PageRequest) -> Context:
     """Show a page of budgets and quotas, and the top spenders of the budget named by ``top=``."""
     top = request.query("top")
@@ -32,6 +38,7 @@ async def budgets(request: PageRequest) -> Context:
     return {
         "listed": listed,
         "quotas": quotas,
+        "quota_use": await read_use(request, quotas),
         "top": top and await request.read(ListTopSpendersArgs(budget_id=top)),
         **await spending_charts(request, listed.budgets),
         "live": {"cursor": request.query("cursor"), "quotas": request.query("quotas"), "tallies": 1},

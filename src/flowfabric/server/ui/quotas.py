@@ -1,4 +1,4 @@
-"""The actions that change a quota's limits and remove its overrides. The budgets page lists quotas."""
+"""A quota's use, and the actions that change its limits and overrides. The budgets page lists quotas."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from typing import Final
 
 from flowfabric.contracts.quotas import (
     ChangeQuotaLimitsArgs,
+    ListQuotaKeysArgs,
+    QuotaKeys,
+    QuotaPoliciesPage,
     QuotaPolicyLimits,
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
@@ -20,6 +23,12 @@ LIMITS: Final = {
     "max_requests_per_window": "Claims per window",
     "window_seconds": "Window in seconds",
 }
+
+
+async def read_use(request: PageRequest, listed: QuotaPoliciesPage) -> dict[str, QuotaKeys]:
+    """Return the waiting runs and the busiest keys of each quota, by its id."""
+    ids = [quota.quota_policy_id for quota in listed.quotas]
+    return {one: await request.read(ListQuotaKeysArgs(quota_policy_id=one)) for one in ids}
 
 
 @action(
