@@ -43,6 +43,10 @@ class Progress(msgspec.Struct):
     done: int = 0
     refused: int = 0
     refusals: tuple[BulkRefusal, ...] = ()
+    paused: int = 0
+    """For ``run_now``, the number of runs that do not start because they are paused."""
+    without_delay: int = 0
+    """For ``run_now``, the number of other runs that had no delay to end."""
 
 
 class RunNowRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,6 +144,9 @@ async def _execute_page(engine: Executor, commands: Sequence[Any], progress: Pro
         if not isinstance(answer, (errors.ExecutionNotActive, errors.ExecutionNotFound))
         and not (isinstance(answer, RunNowResult) and not answer.changed)
     }
+    ran_now = [answer for answer in answers if isinstance(answer, RunNowResult)]
+    progress.paused += sum(answer.paused for answer in ran_now)
+    progress.without_delay += sum(not (answer.changed or answer.paused) for answer in ran_now)
     refusals = refusals_among(results)
     progress.done += len(results) - len(refusals)
     progress.refused += len(refusals)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from flowfabric.contracts.base import Command, Outcome
 from flowfabric.contracts.ids import ExecutionId, LaneId, OptionalName, Text, TimestampMs
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.states import PublicState
+
+DEFAULT_PAUSE_REASON: Final = "paused by an operator"
 
 
 class ExecutionBlocked(Outcome, tag="Blocked"):
@@ -91,7 +93,7 @@ class PauseExecutionArgs(Command[PauseExecutionResult]):
     """Pause a run. If it is running or suspended, the pause applies once it is back in its queue."""
 
     execution_id: ExecutionId
-    reason: Text = "paused by an operator"
+    reason: Text = DEFAULT_PAUSE_REASON
 
 
 class ExecutionUnpaused(Outcome, tag="Unpaused"):

@@ -132,7 +132,9 @@ class FailureReason(Value):
     last_at: TimestampMs
     last_execution_id: ExecutionId
     next_try_at: TimestampMs | None = None
-    """In a group of failing runs, the time of the earliest next try. ``state`` is that of the last run."""
+    """In a group of failing runs, the time of the earliest next try, or None if all of them are paused."""
+    paused: Amount = 0
+    """In a group of failing runs, the number that are paused. ``state`` is that of the last run."""
 
 
 class ListFailureReasonsArgs(Command[tuple[FailureReason, ...]]):

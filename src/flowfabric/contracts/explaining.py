@@ -7,7 +7,7 @@ from typing import TypeAlias
 import msgspec
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.ids import ExecutionId
+from flowfabric.contracts.ids import ExecutionId, LaneId, Namespace
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.words import Word
 
@@ -52,6 +52,8 @@ class Explanation(Value):
     """The facts in ``sentence``, in machine-readable form. The keys depend on ``code``."""
     names: tuple[str, ...] = ()
     """The names that ``sentence`` quotes, such as those of the awaited signals. A page may stress them."""
+    command: str = ""
+    """The commands or HTTP requests, one per line, for advice that the web page has no button for."""
 
     def __str__(self) -> str:
         return f"{self.sentence}\n{self.would_change_it}".rstrip()
@@ -64,3 +66,37 @@ class ExplainExecutionArgs(Command[Explanation | None]):
     """
 
     execution_id: ExecutionId
+
+
+class WaitingCause(Value):
+    """One cause that keeps some of a lane's runs waiting."""
+
+    subject: str
+    """What the runs wait for, such as a budget's id. With the code, it identifies the cause in its lane."""
+    example: Explanation
+    """The cause as it applies to one of these runs, which may have other causes too."""
+
+
+class WaitingLane(Value):
+    """A lane in which runs wait for more than their turn."""
+
+    namespace: Namespace
+    lane_id: LaneId
+    states: tuple[PublicState, ...]
+    """The states of the runs that have these causes."""
+    causes: tuple[WaitingCause, ...]
+
+
+class WaitingLanes(Value):
+    """The lanes in which runs are kept waiting. Those that need an operator come first."""
+
+    lanes: tuple[WaitingLane, ...]
+    exact: bool = True
+    """False if the store has more queues than were examined."""
+
+
+class ExplainLanesArgs(Command[WaitingLanes]):
+    """List the causes that keep each lane's runs waiting, from a sample of each queue.
+
+    Full workers, ``per_worker``, locks and limits of siblings are listed once a run has waited for a minute.
+    """

@@ -19,6 +19,8 @@ class FailingTry(Value):
     """The time at which the next try is due. It has passed if that try is running or waits for a worker."""
     reason_id: str
     """The id of the group of similar failures, as ``list_failure_reasons`` returns it."""
+    paused: bool = False
+    """Whether an operator has paused the run, so that no try starts until it is unpaused."""
 
 
 class RunNowResult(Value):
@@ -28,6 +30,8 @@ class RunNowResult(Value):
     changed: bool
     """Whether the run had a delay to end."""
     public_state: PublicState
+    paused: bool = False
+    """Whether an operator has paused the run, so that it does not start until it is unpaused."""
 
 
 class RunNowArgs(Command[RunNowResult]):

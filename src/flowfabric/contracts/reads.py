@@ -247,6 +247,8 @@ class ExecutionSummary(Value):
     failing: FailingTry | None = None
     steps_not_undone: tuple[str, ...] = ()
     """The first names of the shielded steps whose effects the run may have left at its end."""
+    paused: bool = False
+    """Whether an operator has paused the run."""
 
 
 class FindIdsArgs(Command[tuple[ExecutionId, ...]]):

@@ -15,7 +15,7 @@ from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.payloads.payload_marks import split_labels
 from flowfabric.core.projection import project
-from flowfabric.core.state import is_terminal, public_state
+from flowfabric.core.state import is_paused, is_terminal, public_state
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.util.answer_tokens import CANDIDATE
 from flowfabric.util.redaction import mask
@@ -196,7 +196,7 @@ def failing_try_of(execution: Execution) -> FailingTry | None:
     if not execution.failing:
         return None
     call = execution.failing[0]
-    return project(FailingTry, call, step=step_title(call.name))
+    return project(FailingTry, call, step=step_title(call.name), paused=is_paused(execution))
 
 
 def successor_of(execution: Execution) -> str | None:

@@ -94,6 +94,14 @@ def is_terminal(execution: Execution) -> bool:
     return execution.phase is LifecyclePhase.TERMINAL
 
 
+def is_paused(execution: Execution) -> bool:
+    """Return whether an operator has paused the execution, even if that applies only once it is runnable."""
+    if is_terminal(execution):
+        return False
+    is_blocked = any(blocker.kind is BlockerKind.OPERATOR for blocker in execution.blockers)
+    return is_blocked or execution.pause_reason is not None
+
+
 def is_eligible(execution: Execution) -> bool:
     """Return whether the execution is runnable and nothing blocks it from being claimed."""
     return execution.phase is LifecyclePhase.RUNNABLE and not execution.blockers

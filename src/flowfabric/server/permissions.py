@@ -73,6 +73,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "list_schedules",
         "evaluate_flow_eligibility",
         "explain_execution",
+        "explain_lanes",
         "find_ids",
         "get_budget_status",
         "get_execution_namespace",

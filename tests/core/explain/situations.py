@@ -259,6 +259,7 @@ SITUATIONS = {
     "a handler's limit, in a queue": facts(
         workers=worker(per_worker={"order": 3}) + worker(per_worker={"order": 2}), ahead=12
     ),
+    "full workers, with stopped runs": loaded(2, waited=0, stuck_slots={"export": 2}),
     "full workers, with one slot": loaded(1, "export", waited=MINUTE),
     "full workers, with more runs than are read": loaded(2_000, *"abcdefg", leases=2_001),
     "a free worker, in a long queue": facts(workers=worker(), ahead=1_000, ahead_is_all=False),
@@ -276,6 +277,8 @@ SITUATIONS = {
         workers=worker(journal_formats=(3,)), attempt=ATTEMPT, journal_format=4
     ),
     "a pause": blocked(BlockerKind.OPERATOR, "the address is being checked"),
+    "running, and paused": leased(pause_reason=""),
+    "a pause before a step's next try": blocked(BlockerKind.OPERATOR, next_try=failed_try()),
     "a paused lane": blocked(BlockerKind.LANE, lane=lane()),
     "a block by policy": blocked(BlockerKind.LANE, "the tenant is suspended"),
     "a budget": blocked(

@@ -91,7 +91,8 @@ def _why(entry: ExecutionSummary) -> str:
 def shown_try(failing: FailingTry) -> str:
     """Format a failing run's next try, step and error."""
     step = f" of {failing.step}" if failing.step else ""
-    return f"next try{step} at {shown_time(failing.next_try_at)}; {failing.error}"
+    when = "once unpaused" if failing.paused else f"at {shown_time(failing.next_try_at)}"
+    return f"next try{step} {when}; {failing.error}"
 
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:

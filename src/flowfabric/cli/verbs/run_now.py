@@ -39,7 +39,9 @@ def run_now(arguments: Namespace) -> int:
         return REFUSED
     progress = run(_act(arguments, request, count)) if count else Progress()
     print_result(arguments, {"count": progress.done}, f"ended the delay of {counted(progress.done)}")
-    if progress.done + progress.refused < count and not request.skip_sleep:
+    if progress.paused:
+        print_note(f"Still paused: {counted(progress.paused)}. To let them start, use 'flowfabric unpause'.")
+    if progress.without_delay and not request.skip_sleep:
         print_note("The others wait for no start and no try. To end sleeps too, add --skip-sleep.")
     print_refusals(progress.refusals)
     return REFUSED if progress.refused else OK

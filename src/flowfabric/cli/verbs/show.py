@@ -122,7 +122,8 @@ async def explain(arguments: Namespace) -> int:
     if explanation is None:
         raise errors.ExecutionNotFound(arguments.execution_id)
     advice = [explanation.would_change_it] if explanation.would_change_it else []
-    return print_result(arguments, explanation, *map(printable, [explanation.sentence, *advice]))
+    lines = [explanation.sentence, *advice, *(f"  {line}" for line in explanation.command.splitlines())]
+    return print_result(arguments, explanation, *map(printable, lines))
 
 
 async def show(arguments: Namespace) -> int:

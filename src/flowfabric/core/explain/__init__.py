@@ -16,6 +16,7 @@ from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.awaited_runs import awaited_ends
 from flowfabric.core.explain.blockers import explain_blocked
+from flowfabric.core.explain.commands import forced_cancel_command, worker_command
 from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
@@ -25,7 +26,7 @@ from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.records import execution_of_ticket
 from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.replays import replay_cap
-from flowfabric.core.state import first_blocker, is_terminal, public_state
+from flowfabric.core.state import first_blocker, is_paused, is_terminal, public_state
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution, JournalRecord
@@ -40,7 +41,9 @@ def explain(facts: Facts) -> Explanation:
         reason = replace(
             _extended(reason, sentence, lost_wake_up=facts.lost_wait),
             advice="Make sure that a worker or a server is running, which repairs this within ten minutes.",
+            command=worker_command(execution),
         )
+    reason = _with_pause(reason, execution)
     if facts.next_try is not None:
         reason = _with_next_try(reason, facts, facts.next_try)
     if execution.has_fixed_result:
@@ -68,6 +71,12 @@ def explain(facts: Facts) -> Explanation:
     elif execution.hook_ids:
         sentence = f"Its latest failure hook is {facts.run(execution.hook_ids[-1])}."
         reason = _extended(reason, sentence, failure_hook=execution.hook_ids[-1])
+    return explanation_of(reason, facts)
+
+
+def explanation_of(reason: Reason, facts: Facts) -> Explanation:
+    """Return the public form of a reason."""
+    execution = facts.execution
     names = dict.fromkeys((*reason.names, *facts.kinds.values()))
     return Explanation(
         execution_id=execution.execution_id,
@@ -77,6 +86,7 @@ def explain(facts: Facts) -> Explanation:
         would_change_it=reason.advice,
         details=reason.details,
         names=tuple(name for name in names if repr(name) in reason.sentence),
+        command=reason.command,
     )
 
 
@@ -107,6 +117,7 @@ def _primary_reason(facts: Facts) -> Reason:
             f"About to be cancelled, because its flow was cancelled {facts.when(flow.cancelled_at)}.",
             "Make sure that a worker or a server is running.",
             {"flow_id": flow.flow_id, "cancelled_at": flow.cancelled_at, "reason": flow.cancel_reason},
+            command=worker_command(execution),
         )
     blocker = first_blocker(execution)
     return explain_queued(facts) if blocker is None else explain_blocked(facts, blocker)
@@ -118,11 +129,19 @@ def _extended(reason: Reason, sentence: str, **details: Detail) -> Reason:
     )
 
 
+def _with_pause(reason: Reason, execution: Execution) -> Reason:
+    if not is_paused(execution):
+        return reason
+    is_said = reason.code in (WaitingReason.PAUSED_BY_OPERATOR, WaitingReason.LEASE_LAPSED)
+    sentence = "" if is_said else "An operator has paused it, which applies once it is back in its queue."
+    return _extended(reason, sentence, paused=True)
+
+
 def _with_next_try(reason: Reason, facts: Facts, entry: JournalRecord) -> Reason:
     failed, sentence = entry.failed_try, ""
     assert failed is not None
     if reason.code is not WaitingReason.NOT_DUE:
-        when = facts.soon(entry.wake_at or 0)
+        when = "once the run is unpaused" if is_paused(facts.execution) else facts.soon(entry.wake_at or 0)
         sentence = (
             f"The step {facts.retried_step!r} is tried again {when}. "
             f"Try {failed.number} failed{ending(failed.error)}"
@@ -170,7 +189,9 @@ def _with_lock(reason: Reason, facts: Facts) -> Reason:
         chain = ", which waits for ".join(map(facts.run, facts.deadlock))
         sentence = f"This is a deadlock: the run waits for {chain}, which waits for this run."
         reason = replace(
-            _extended(reason, sentence, deadlock=facts.deadlock), advice="Cancel one of these runs."
+            _extended(reason, sentence, deadlock=facts.deadlock),
+            advice="Cancel one of these runs.",
+            command="",
         )
     return replace(reason, names=(*reason.names, execution.lock.name))
 
@@ -206,6 +227,7 @@ def _with_on_end(reason: Reason, execution: Execution) -> Reason:
     advice = reason.advice.replace(", or cancel the run.", ".").replace(", or cancel it.", ".")
     if not is_terminal(execution):
         advice = f"{advice} To skip the rest, cancel the run with --no-rollback.".lstrip()
+        reason = _with_forced_cancel(reason, execution)
     elif execution.replay_count < replay_cap(execution):
         advice = "To run the rest, replay the run."
     details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.on_end_count}
@@ -233,5 +255,10 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
         # An ordinary cancellation does not interrupt a rollback.
         advice = advice.replace(", or cancel the run.", ".").replace(", or cancel it.", ".")
         advice = f"{advice} To end the run without undoing the rest, cancel it with --no-rollback.".lstrip()
+        reason = _with_forced_cancel(reason, execution)
     details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.compensations}
     return replace(reason, sentence=sentence, advice=advice, details=details)
+
+
+def _with_forced_cancel(reason: Reason, execution: Execution) -> Reason:
+    return replace(reason, command=f"{reason.command}\n{forced_cancel_command(execution)}".lstrip())

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
+from flowfabric.contracts.blocking import DEFAULT_PAUSE_REASON
 from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.states import BlockingReason
+from flowfabric.core.explain.commands import api_request, shell_command, worker_command
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import Facts, Reason, counted, ending
 from flowfabric.core.explain.held_back import explain_held_back, with_hold_back
@@ -33,11 +37,12 @@ _WINDOWS: Final = {1: "a second", 60: "a minute", 3_600: "an hour", 86_400: "a d
 
 def explain_blocked(facts: Facts, blocker: Blocker) -> Reason:
     """Explain an execution by its first blocker."""
-    reason = _by_blocker(facts, blocker)
+    reason = explain_blocker(facts, blocker)
     return reason if "held_back" in reason.details else with_hold_back(reason, facts.execution)
 
 
-def _by_blocker(facts: Facts, blocker: Blocker) -> Reason:
+def explain_blocker(facts: Facts, blocker: Blocker) -> Reason:
+    """Explain one of an execution's blockers."""
     execution = facts.execution
     details: dict[str, Detail] = {
         "detail": blocker.detail or None,
@@ -46,7 +51,7 @@ def _by_blocker(facts: Facts, blocker: Blocker) -> Reason:
     }
     match blocker.kind:
         case BlockerKind.OPERATOR:
-            sentence = f"Paused by an operator{ending(blocker.detail)}"
+            sentence = f"Paused by an operator{pause_ending(blocker)}"
             reason = Reason(WaitingReason.PAUSED_BY_OPERATOR, sentence, "Unpause the run, or cancel it.")
         case BlockerKind.LANE:
             reason = _by_lane(facts, blocker)
@@ -71,14 +76,27 @@ def _by_blocker(facts: Facts, blocker: Blocker) -> Reason:
             is_manual = not (blocker.waits_for or execution.awaited_headroom)
             advice = UNBLOCK_IT if is_manual else "Raise or reset the budget, or cancel the run."
             sentence = f"Waiting for room in a budget{aside}."
-            reason = Reason(WaitingReason.BUDGET_EXHAUSTED, sentence, advice)
+            reset = shell_command(execution.namespace, "budget", "reset", facts.budget_name)
+            command = reset if facts.budget_name else ""
+            reason = Reason(WaitingReason.BUDGET_EXHAUSTED, sentence, advice, command=command)
         case BlockerKind.QUOTA:
             reason = _by_quota(facts, blocker)
         case BlockerKind.ROUTE:
             reason = _by_route(facts, blocker)
         case BlockerKind.LOCK:
             reason = _by_lock(facts)
-    return Reason(reason.code, reason.sentence, reason.advice, reason.details | details, reason.names)
+    commands = {
+        UNBLOCK_IT: api_request("unblock_execution", execution),
+        _RUN_A_PROCESS: worker_command(execution),
+    }
+    return replace(
+        reason, details=reason.details | details, command=commands.get(reason.advice, reason.command)
+    )
+
+
+def pause_ending(blocker: Blocker) -> str:
+    """Return the end of a sentence about a pause, with its reason unless that is the default."""
+    return ending("" if blocker.detail == DEFAULT_PAUSE_REASON else blocker.detail)
 
 
 def _by_lane(facts: Facts, blocker: Blocker) -> Reason:

@@ -54,14 +54,19 @@ class WorkerLoad(NamedTuple):
         return self.worker.concurrency or 0
 
     @property
+    def stuck(self) -> int:
+        """The number of slots that stopped runs hold without a lease."""
+        return sum(self.worker.stuck_slots.values())
+
+    @property
     def is_full(self) -> bool:
-        """Whether the worker has a lease for each of its slots."""
-        return self.leases >= self.slots
+        """Whether the worker has a lease or a stopped run for each of its slots."""
+        return self.leases + self.stuck >= self.slots
 
     def is_at_limit(self, kind: str) -> bool:
         """Return whether the worker has as many runs of a kind as its ``per_worker`` allows."""
-        limit = self.worker.per_worker.get(kind)
-        return limit is not None and sum(run.kind == kind for run in self.runs) >= limit
+        limit, stuck = self.worker.per_worker.get(kind), self.worker.stuck_slots.get(kind, 0)
+        return limit is not None and sum(run.kind == kind for run in self.runs) + stuck >= limit
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,6 +97,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None
     """The limits and usage of the execution's quota key, if it is waiting for that quota."""
+    budget_name: str = ""
+    """The name of the budget that the execution waits for, or its id if it has no name."""
     lock: Lock | None = None
     deadlock: tuple[str, ...] = ()
     """The ids of the executions through which this execution waits for itself."""
@@ -143,6 +150,8 @@ class Reason(msgspec.Struct, frozen=True):
     details: dict[str, Detail] = {}
     names: tuple[str, ...] = ()
     """The user's names that the sentence is about."""
+    command: str = ""
+    """The command that does what the advice says, if that needs a shell or the API."""
 
 
 def listing(phrases: Sequence[str], total: int = 0) -> str:

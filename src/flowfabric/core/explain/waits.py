@@ -10,6 +10,7 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.core import questions
 from flowfabric.core.conditions import unmet_nodes
+from flowfabric.core.explain.commands import api_request
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, listing
 from flowfabric.core.records import child_id
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
@@ -31,8 +32,9 @@ _RESUME_IT: Final = "Resume the run through the API, or cancel it."
 def explain_suspended(facts: Facts) -> Reason:
     """Explain an execution that waits for signals or answers, and perhaps for other executions too."""
     execution, suspension = facts.execution, facts.suspension
+    resume = api_request("resume_execution", execution)
     if suspension is None:
-        return Reason(WaitingReason.SUSPENDED, "Waiting for an operator.", _RESUME_IT)
+        return Reason(WaitingReason.SUSPENDED, "Waiting for an operator.", _RESUME_IT, command=resume)
     condition = resume_condition(suspension)
     unmet = tuple(unmet_nodes(condition, suspension.satisfiers))
     asked = [question for waitpoint in facts.waitpoints if (question := questions.open_question(waitpoint))]
@@ -76,7 +78,8 @@ def explain_suspended(facts: Facts) -> Reason:
         details["executions"] = execution.awaited_executions[:NAMES_SHOWN_MAX]
     names = [question.text or question.name for question in asked]
     names += [name for waitpoint in facts.waitpoints for name in waitpoint.required_signal_names]
-    return Reason(WaitingReason.SUSPENDED, " ".join(sentences), advice, details, tuple(names))
+    command = resume if advice == _RESUME_IT else ""
+    return Reason(WaitingReason.SUSPENDED, " ".join(sentences), advice, details, tuple(names), command)
 
 
 def _missing_signals(facts: Facts, unmet: tuple[Unmet, ...], *, by_waitpoint: bool) -> list[str]:

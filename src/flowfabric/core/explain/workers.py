@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.explaining import Detail, WaitingReason
+from flowfabric.contracts.limits import PRIORITY_MAX
 from flowfabric.contracts.policy import missing_capabilities
+from flowfabric.core.explain.commands import api_request, worker_command
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.held_back import with_hold_back
 from flowfabric.core.explain.slots import with_full_workers
@@ -48,7 +50,7 @@ def _lapsed(facts: Facts, lease: Lease) -> Reason:
     sentence = f"Waiting for another worker. The worker {worker} has stopped responding."
     if lease.state is LeaseState.REVOKED:
         sentence = f"Waiting for another worker. The run was taken from {worker}{ending(lease.revoke_reason)}"
-    at = lease.reclaimable_at
+    at, command = lease.reclaimable_at, ""
     if execution.pause_reason is not None:
         sentence += " No worker takes it over while it is paused."
         advice = "Unpause the run."
@@ -68,7 +70,7 @@ def _lapsed(facts: Facts, lease: Lease) -> Reason:
         sentence += " The next free worker takes over."
         advice = "Check why that worker stopped."
     else:
-        advice = _start_worker(facts)
+        advice, command = _start_worker(facts), worker_command(execution)
     details: dict[str, Detail] = {
         "lease_state": lease.state,
         "worker_instance_id": worker,
@@ -77,7 +79,7 @@ def _lapsed(facts: Facts, lease: Lease) -> Reason:
         "lost_leases": execution.lost_leases,
         **worker_details(facts),
     }
-    return Reason(WaitingReason.LEASE_LAPSED, sentence, advice, details)
+    return Reason(WaitingReason.LEASE_LAPSED, sentence, advice, details, command=command)
 
 
 def lane_gives_no_work(facts: Facts) -> bool:
@@ -102,10 +104,12 @@ def _by_queue(facts: Facts) -> Reason:
         )
     if not capable_workers(facts):
         return explain_missing_worker(facts)
-    return with_full_workers(_place_in_queue(facts), facts)
+    return with_full_workers(explain_place_in_queue(facts), facts)
 
 
-def _place_in_queue(facts: Facts) -> Reason:
+def explain_place_in_queue(facts: Facts) -> Reason:
+    """Explain an execution that waits for its turn at a worker which can run it."""
+    command = worker_command(facts.execution)
     lane, kind = facts.execution.lane_id, facts.execution.execution_kind
     details = {"ahead": facts.ahead, "ahead_is_all": facts.ahead_is_all, **worker_details(facts)}
     code, behind, advice = WaitingReason.CLAIMABLE, "", "Wait, or start more workers."
@@ -117,13 +121,15 @@ def _place_in_queue(facts: Facts) -> Reason:
     )
     if not limits:
         sentence = f"Waiting for a free worker in the lane {lane!r}{behind or '. This run is next'}."
-        return Reason(code, sentence, advice, details, (lane,))
+        if facts.ahead:
+            command += f"\n{api_request('change_priority', facts.execution, new_priority=PRIORITY_MAX)}"
+        return Reason(code, sentence, advice, details, (lane,), command)
     sentence = (
         f"Waiting for a worker with room for {kind!r} in the lane {lane!r}{behind}. "
         f"The option `per_worker` limits that handler to {' or '.join(map(str, limits))} at once on a worker."
     )
     advice = "Wait, start more workers, or raise that limit. If runs of that handler hang, cancel them."
-    return Reason(code, sentence, advice, details | {"per_worker": limits[-1]}, (lane, kind))
+    return Reason(code, sentence, advice, details | {"per_worker": limits[-1]}, (lane, kind), command)
 
 
 def explain_missing_worker(facts: Facts) -> Reason:
@@ -145,6 +151,7 @@ def explain_missing_worker(facts: Facts) -> Reason:
         _start_worker(facts),
         worker_details(facts),
         (execution.lane_id, execution.execution_kind),
+        worker_command(execution),
     )
 
 

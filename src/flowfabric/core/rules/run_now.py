@@ -28,7 +28,7 @@ from flowfabric.core.rules.shared.transitions import (
     time_blocker,
 )
 from flowfabric.core.rules.suspensions.resume import current_suspension
-from flowfabric.core.state import public_state
+from flowfabric.core.state import is_paused, public_state
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 
 if TYPE_CHECKING:
@@ -75,7 +75,10 @@ def end_delays(work: Work, args: EndDelaysArgs) -> RunNowResult:
             reason=args.reason,
         )
     return RunNowResult(
-        execution_id=args.execution_id, changed=is_changed, public_state=public_state(execution)
+        execution_id=args.execution_id,
+        changed=is_changed,
+        public_state=public_state(execution),
+        paused=is_paused(execution),
     )
 
 

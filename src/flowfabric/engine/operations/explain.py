@@ -23,6 +23,7 @@ from flowfabric.core.journal.journal_formats import registered_formats
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps, with_lost_steps
 from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
 from flowfabric.core.records import (
+    Budget,
     ChildGroup,
     CompensatingChildren,
     Execution,
@@ -34,6 +35,7 @@ from flowfabric.core.records import (
     Suspension,
     Waitpoint,
     WorkerRegistration,
+    budget_identity,
     flow_identity,
     journal_identity,
     kind_identity,
@@ -44,6 +46,7 @@ from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation
+from flowfabric.core.waiting_causes import awaited_budget
 from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.locks import find_deadlock
@@ -107,7 +110,7 @@ async def explain_execution(
     waits_for_children = CHILDREN_FIRST in execution.blockers
     uses_lock = execution.lock is not None and execution.phase is not LifecyclePhase.TERMINAL
     facts = Facts(
-        execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
+        execution=under_lane(await with_declared_capabilities(engine, execution), lane),
         now=now,
         lane=lane,
         flow=flow,
@@ -121,6 +124,7 @@ async def explain_execution(
         if waits_for_children
         else None,
         quota=await _quota_of_key(engine, execution),
+        budget_name=await budget_name_of(engine, execution),
         next_try=await _next_try(engine, execution, suspension),
         left_steps=await _left_steps(engine, execution),
         lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
@@ -136,7 +140,7 @@ async def explain_execution(
     return explain(replace(facts, kinds={other.execution_id: other.execution_kind for other in others}))
 
 
-async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
+async def with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
     """Return the execution with its handler declaration's required capabilities added.
 
     An execution that was submitted before the declaration was published does not list those capabilities.
@@ -150,6 +154,13 @@ async def _with_declared_capabilities(engine: Context, execution: Execution) -> 
     return replace(
         execution, required_capabilities=execution.required_capabilities + policy.required_capabilities
     )
+
+
+async def budget_name_of(engine: Context, execution: Execution) -> str:
+    """Return the name, or else the id, of the budget that an execution waits for, or an empty string."""
+    budget_id = awaited_budget(execution)
+    budget = await load_one(engine.store, Budget, budget_identity(budget_id)) if budget_id else None
+    return "" if budget is None else budget.name or budget_id
 
 
 async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLimits | None:

@@ -17,7 +17,7 @@ from flowfabric.core import filters, indexes
 from flowfabric.core.error_patterns import CHARS_COMPARED, coarse_pattern_of, common_text, pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.outlines import FIELDS_OF_CONDITION
-from flowfabric.core.state import public_state
+from flowfabric.core.state import is_paused, public_state
 from flowfabric.engine.operations.counts import COUNT_MAX
 from flowfabric.engine.operations.lists import EXAMINED_PER_CALL, Row, load_outlines, members
 from flowfabric.engine.operations.registry import operation
@@ -141,7 +141,7 @@ async def _failing_reasons(search: Search, criteria: ExecutionFilter, limit: int
     """Group the newest failing executions that match a filter."""
     scan = await search.scan(replace(criteria, failing=True), None, COUNT_MAX)
     groups: dict[tuple[str, str], list[Outline]] = defaultdict(list)
-    outlines = await scan.outlines(f"execution_kind {FIELDS_OF_CONDITION['state']}")
+    outlines = await scan.outlines(f"execution_kind pause_reason {FIELDS_OF_CONDITION['state']}")
     for execution in sorted(outlines, key=lambda one: one.failing[0].failed_at, reverse=True):
         groups[execution.namespace, execution.failing[0].reason_id].append(execution)
     reasons, room, exact = list[FailureReason](), COMPARED_MAX, scan.next_cursor is None
@@ -166,7 +166,10 @@ async def _failing_reasons(search: Search, criteria: ExecutionFilter, limit: int
                 first_at=min(one.since for one in calls),
                 last_at=calls[0].failed_at,
                 last_execution_id=latest.execution_id,
-                next_try_at=min(one.next_try_at for one in calls),
+                next_try_at=min(
+                    (one.failing[0].next_try_at for one in executions if not is_paused(one)), default=None
+                ),
+                paused=sum(map(is_paused, executions)),
             )
         )
     return reasons

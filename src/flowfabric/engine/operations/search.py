@@ -35,7 +35,7 @@ from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Paylo
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.shared.lost_steps import steps_not_undone
 from flowfabric.core.rules.submissions import key_reservation_identity
-from flowfabric.core.state import blocking_detail, public_state
+from flowfabric.core.state import blocking_detail, is_paused, public_state
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.engine.operations import lists
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
@@ -750,6 +750,7 @@ async def summarize(
             failure_step=filters.failure_step_of(execution),
             idempotency_key=execution.idempotency_key or None,
             failing=filters.failing_try_of(execution),
+            paused=is_paused(execution),
             steps_not_undone=steps_not_undone(execution),
             input_preview=previews.get(execution.execution_id),
         )

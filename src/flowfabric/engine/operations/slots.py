@@ -15,6 +15,7 @@ from flowfabric.engine.operations.lists import load_outlines, members
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from flowfabric.core.records import WorkerRegistration
     from flowfabric.engine.context import Context
 
 RUNS_MAX: Final = 1_000
@@ -23,33 +24,40 @@ RUNS_MAX: Final = 1_000
 
 async def with_slots(engine: Context, facts: Facts, queues: Sequence[str]) -> Facts:
     """Add the workers' loads and the heads of their queues, unless one of the workers has a free slot."""
-    store, namespace, workers = engine.store, facts.execution.namespace, capable_workers(facts)
-    leased: list[list[str]] = []
-    for worker in workers:
-        if worker.concurrency is None:
-            return facts
-        # The rows are sorted by expiry, so this leaves out the leases that a dead worker has not renewed.
-        rows = await store.read_index(
-            WORKER_LEASES,
-            index_scope(namespace, worker.worker_instance_id),
-            after=(facts.now + 1, ""),
-            limit=max(worker.concurrency, RUNS_MAX) + 1,
-        )
-        if len(rows) < worker.concurrency:
-            return facts
-        leased.append(members(rows))
-
-    first = [row for queue in queues for row in await store.read_index(ELIGIBLE, queue, limit=1)]
+    loads = await read_loads(engine, capable_workers(facts), facts.now)
+    if not loads:
+        return facts
+    first = [row for queue in queues for row in await engine.store.read_index(ELIGIBLE, queue, limit=1)]
     head_ids = [facts.execution.execution_id, *members(first)]
-    running_ids = [execution_id for ids in leased for execution_id in ids][:RUNS_MAX]
-    fields = "execution_kind phase lease last_transition_at"
-    found = await load_outlines(engine, [*head_ids, *running_ids], namespace, fields)
+    fields = "execution_kind phase last_transition_at"
     heads = tuple(
         KindSince(head.execution_kind, head.last_transition_at)
-        for head in map(found.get, head_ids)
-        if head is not None and head.phase is LifecyclePhase.RUNNABLE
+        for head in (await load_outlines(engine, head_ids, facts.execution.namespace, fields)).values()
+        if head.phase is LifecyclePhase.RUNNABLE
     )
-    loads = tuple(
+    return replace(facts, loads=loads, heads=heads)
+
+
+async def read_loads(
+    engine: Context, workers: Sequence[WorkerRegistration], now: int, *, only_if_full: bool = True
+) -> tuple[WorkerLoad, ...]:
+    """Return each worker's load. With ``only_if_full``, return none if a worker may have a free slot."""
+    leased: list[list[str]] = []
+    for worker in workers:
+        # The rows are sorted by expiry, so this leaves out the leases that a dead worker has not renewed.
+        rows = await engine.store.read_index(
+            WORKER_LEASES,
+            index_scope(worker.namespace, worker.worker_instance_id),
+            after=(now + 1, ""),
+            limit=max(worker.concurrency or 0, RUNS_MAX) + 1,
+        )
+        if worker.concurrency is None or (only_if_full and not WorkerLoad(worker, len(rows), ()).is_full):
+            return ()
+        leased.append(members(rows))
+
+    running_ids = [execution_id for ids in leased for execution_id in ids][:RUNS_MAX]
+    found = await load_outlines(engine, running_ids, None, "execution_kind lease")
+    return tuple(
         WorkerLoad(
             worker,
             leases=len(ids),
@@ -61,4 +69,3 @@ async def with_slots(engine: Context, facts: Facts, queues: Sequence[str]) -> Fa
         )
         for worker, ids in zip(workers, leased, strict=True)
     )
-    return replace(facts, loads=loads, heads=heads)

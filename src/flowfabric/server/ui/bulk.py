@@ -22,6 +22,7 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.problems import refused
 from flowfabric.server.request import parse_unsigned
 from flowfabric.server.ui.alternatives import with_alternatives
+from flowfabric.server.ui.cancelling import UNDOES_STEPS
 from flowfabric.server.ui.executions import FILTERS, filter_of, filter_query
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.replay_choices import CHECKED_MAX, keep_journal_of, with_replay_choices
@@ -34,6 +35,7 @@ _PAST_TENSE: Final = {
     BulkAct.CANCEL: "cancelled",
     BulkAct.DELETE: "deleted",
     BulkAct.WAIVE: "waived",
+    BulkAct.UNPAUSE: "unpaused",
 }
 
 
@@ -46,9 +48,15 @@ async def replay_all(request: PageRequest) -> Dialog:
 @action("cancel", "start_bulk", query=(*FILTERS, "as_of"))
 async def cancel_all(request: PageRequest) -> Dialog:
     """Cancel all executions that match the filter in the query string."""
-    return await _bulk_dialog(
-        request, BulkAct.CANCEL, "Children of these runs are cancelled too. You can replay them later."
-    )
+    text = f"Children of these runs are cancelled too. {UNDOES_STEPS} You can replay the runs later."
+    return await _bulk_dialog(request, BulkAct.CANCEL, text)
+
+
+@action("unpause", "start_bulk", query=(*FILTERS, "as_of"))
+async def unpause_all(request: PageRequest) -> Dialog:
+    """Unpause the paused executions that match the filter in the query string."""
+    text = "Workers may start these runs again. A delay that has not passed still applies."
+    return await _bulk_dialog(request, BulkAct.UNPAUSE, text)
 
 
 @action("waive", "waive_execution", query=(*FILTERS, "as_of"))

@@ -6,9 +6,9 @@ from typing import Final
 
 from flowfabric import errors
 from flowfabric.client.runs import ENDED
+from flowfabric.contracts.blocking import UnpauseExecutionArgs
 from flowfabric.contracts.children import ChildrenPage, ListChildrenArgs
 from flowfabric.contracts.cursors import BEGINNING
-from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import ListAttemptsArgs
@@ -29,12 +29,12 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.awaited_runs import AwaitedEnd, awaited_ends
 from flowfabric.core.explain.endings import reason_words
-from flowfabric.core.payloads.celery_messages import shown_notes, task_call
+from flowfabric.core.payloads.celery_messages import ID_TAG, shown_notes, task_call
 from flowfabric.core.previews import input_preview
+from flowfabric.core.waiting_causes import NEEDS_OPERATOR
 from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.history import read_logs
 from flowfabric.server.ui.inbox import form_of
-from flowfabric.server.ui.lanes import NEEDS_OPERATOR
 from flowfabric.server.ui.live import FRAMES_AT_ONCE, output_text, read_frames
 from flowfabric.server.ui.replay import has_unfit_input
 from flowfabric.server.ui.request import FlashMessage, PageRequest
@@ -103,6 +103,7 @@ async def execution(request: PageRequest) -> Context:
         "is_over": is_over,
         "explanation": explanation,
         "needs_operator": explanation.code in NEEDS_OPERATOR,
+        "can_debug": ID_TAG not in snapshot.tags,  # A Celery task keeps no journal to follow.
         "shown": await shown_states(request, [run]),
         "has_unfit_input": has_unfit_input(explanation),
         "is_retrying": await _is_retrying(request, run),
@@ -186,18 +187,16 @@ async def _failed_children(request: PageRequest) -> dict[str, ListExecutionsResu
     return lists
 
 
-@action("executions/{execution_id}/cancel", "cancel_execution")
-async def cancel(request: PageRequest) -> Dialog:
+@action("executions/{execution_id}/unpause", "unpause_execution", needs_reason=False)
+async def unpause(request: PageRequest) -> Dialog:
     run = await request.read(ReadRunArgs(execution_id=request.execution_id))
 
-    async def act(reason: str) -> FlashMessage:
-        outcome = await request.execute(CancelExecutionArgs(execution_id=run.execution_id, reason=reason))
-        return FlashMessage(
-            f"{run.execution_kind} is {'cancelled' if outcome.public_state in ENDED else 'rolling back'}."
-        )
+    async def act(_reason: str) -> FlashMessage:
+        await request.execute(UnpauseExecutionArgs(execution_id=run.execution_id))
+        return FlashMessage(f"{run.execution_kind} is no longer paused.")
 
-    text = "The run stops, and its children are cancelled too. You can replay it later."
-    return Dialog(title=f"Cancel {run.execution_kind}?", text=text, button="Cancel the run", act=act)
+    text = "A worker may start the run again. A delay that has not passed still applies."
+    return Dialog(title=f"Unpause {run.execution_kind}?", text=text, button="Unpause", act=act)
 
 
 @action("executions/{execution_id}/waive", "waive_execution")

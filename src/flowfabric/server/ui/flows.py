@@ -17,6 +17,7 @@ from flowfabric.contracts.flows import (
     ReadFlowGraphArgs,
     ReplayFlowArgs,
 )
+from flowfabric.server.ui.cancelling import UNDOES_STEPS
 from flowfabric.server.ui.formats import STATES, look, number
 from flowfabric.server.ui.held_back import HELD_BACK, shown_states
 from flowfabric.server.ui.replay_choices import keep_journal_of, with_replay_choices
@@ -165,5 +166,7 @@ async def cancel(request: PageRequest) -> Dialog:
         return Dialog(
             title="Nothing to cancel", text=text, button="", act=request.act(command, FlashMessage(text))
         )
-    text = "All unfinished members are cancelled. To run the flow again, you must resubmit it."
+    text = (
+        f"All unfinished members are cancelled. {UNDOES_STEPS} To run the flow again, you must resubmit it."
+    )
     return Dialog(title=f"Cancel {snapshot.flow_kind}?", text=text, button="Cancel the flow", act=act)

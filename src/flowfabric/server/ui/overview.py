@@ -1,4 +1,4 @@
-"""The overview page: failing and failed runs by reason, stalled queues, and open questions."""
+"""The overview page: failing and failed runs by reason, lanes that wait, and open questions."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.server.ui.charts import MINUTE_MS, Chart, bars_of, outcome_panels
 from flowfabric.server.ui.formats import total
-from flowfabric.server.ui.full_lanes import full_lanes, workers_and_slow_lanes
-from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, stalled_queues
+from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, workers_and_causes
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import RECENT, Context, page
+from flowfabric.server.ui.waiting_lanes import lane_notices
 
 BARS_MAX: Final = 100
 BAR_MINUTES: Final = (1, 5, 15, 60, 120, 720)
@@ -28,7 +28,7 @@ FAILING: Final = ListFailureReasonsArgs(failing=True, limit=PAGE_ROWS_MAX)
 FAILING_SHOWN: Final = 50
 
 
-@page("", "overview", "list_failure_reasons", probe=workers_and_slow_lanes, query=("since",))
+@page("", "overview", "list_failure_reasons", probe=workers_and_causes, query=("since",))
 async def overview(request: PageRequest) -> Context:
     """Show the recent failures, current load and pending work that an on-call operator needs first."""
     since = request.query("since") or RECENT
@@ -36,12 +36,12 @@ async def overview(request: PageRequest) -> Context:
     charted_ms = min(max(0, request.now - since_ms), BARS_MAX * BAR_MINUTES[-1] * MINUTE_MS)
     minutes = next(minutes for minutes in BAR_MINUTES if charted_ms <= BARS_MAX * minutes * MINUTE_MS)
     completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
-    series, reasons, failing, counted, stalled, failures = await asyncio.gather(
+    series, reasons, failing, counted, notices, failures = await asyncio.gather(
         request.read(ReadTalliesArgs(since=request.now - charted_ms, minutes=minutes)),
         request.read(ListFailureReasonsArgs(since=since)),
         request.read(FAILING),
         request.read(CountStatesArgs(filter=completions, by_lane=False)),
-        stalled_queues(request),
+        lane_notices(request),
         _count_failures(request),
     )
     in_all = total(failures.values())
@@ -67,8 +67,7 @@ async def overview(request: PageRequest) -> Context:
         "chart": chart if any(bars.ended) else None,
         "counts": await request.read(OPEN_WORK),
         "workers": sum(worker.alive for worker in (await request.read(WORKERS)).workers),
-        "stalled_queues": stalled,
-        "full_lanes": await full_lanes(request),
+        **notices,
         "questions": (await request.read(ListQuestionsArgs())).questions[:3],
         "bulks": [bulk for bulk in bulks if bulk.state is BulkState.RUNNING or bulk.started_at >= since_ms],
         "live": {"tallies": 1},

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.client.each_run import RunNowRequest, run_all_now, waiting_runs
 from flowfabric.contracts.counts import CappedCount
-from flowfabric.contracts.failing import RunNowArgs
+from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.reads import ExecutionSummary
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.server.ui.bulk import paged_message
@@ -32,16 +32,29 @@ async def run_one_now(request: PageRequest) -> Dialog:
     unchanged = (
         f"{kind} waits for no start{', try or sleep' if skip_sleep else ' and no try'}. Nothing has changed."
     )
+
+    def outcome(result: RunNowResult) -> FlashMessage:
+        text = f"The delay of {kind} has ended." if result.changed else unchanged
+        return FlashMessage(
+            f"{kind} is paused, and starts only once you unpause it. {text}" if result.paused else text
+        )
+
     return Dialog(
         title=f"Run {kind} now?",
         text=f"The delay before its start or its next try ends. {_EFFECT}",
         button="Run now",
         act=request.act(
             RunNowArgs(execution_id=run.execution_id, skip_sleep=skip_sleep),
-            lambda result: FlashMessage(f"The delay of {kind} has ended." if result.changed else unchanged),
+            outcome,
         ),
         template="run_now_dialog",
-        context={"may_skip_sleep": True, "filters": {}, "examples": (), "count": CappedCount(count=1)},
+        context={
+            "may_skip_sleep": True,
+            "filters": {},
+            "examples": (),
+            "count": CappedCount(count=1),
+            "paused": 0,
+        },
     )
 
 
@@ -49,24 +62,39 @@ async def run_one_now(request: PageRequest) -> Dialog:
 async def run_matching_now(request: PageRequest) -> Dialog:
     """End the delays of the executions that match the filter and existed when the dialog was opened."""
     wanted = RunNowRequest(filter=filter_of(request), as_of=request.query_number("as_of", request.now))
-    count, examples = await _preview(request, wanted)
+    count, paused, examples = await _preview(request, wanted)
+    may_skip_sleep = wanted.filter.kind is not None and not wanted.filter.failing
 
     async def act(reason: str) -> FlashMessage:
-        options = {"skip_sleep": "skip_sleep" in request.form, "reason": reason}
-        progress = await run_all_now(request, replace(wanted, **options))
-        return paged_message(f"Ended the delay of {number(progress.done, 'run')}", progress)
+        skip_sleep = "skip_sleep" in request.form
+        progress = await run_all_now(request, replace(wanted, skip_sleep=skip_sleep, reason=reason))
+        parts = [paged_message(f"Ended the delay of {number(progress.done, 'run')}", progress).text]
+        if progress.paused:
+            parts.append(f"{number(progress.paused, 'run')} will not start until unpaused.")
+        if progress.without_delay:
+            sleeps = "" if skip_sleep or wanted.filter.failing else ", or asleep"
+            parts.append(f"{number(progress.without_delay, 'run')} had no delay to end: already due{sleeps}.")
+            if sleeps:
+                first = "" if may_skip_sleep else "filter by a handler and "
+                parts.append(f"To end sleeps, {first}tick “End current sleeps too”.")
+        return FlashMessage(" ".join(parts))
 
     if count.exact and not count.count:
         text = "No matching run is waiting. Go back to see the current list."
         return Dialog(title="Nothing to run now", text=text, button="", act=act)
+    title, button = f"Run {number(count, 'run')} now?", "Run now"
+    text = f"The delay before the start or the next try of each ends. {_EFFECT}"
+    if count.exact and paused == count.count:
+        title, text, button = "Nothing to run now", "All matching runs are paused. Unpause them first.", ""
     return Dialog(
-        title=f"Run {number(count, 'run')} now?",
-        text=f"The delay before the start or the next try of each ends. {_EFFECT}",
-        button="Run now",
+        title=title,
+        text=text,
+        button=button,
         act=act,
         template="run_now_dialog",
         context={
-            "may_skip_sleep": wanted.filter.kind is not None and not wanted.filter.failing,
+            "may_skip_sleep": may_skip_sleep,
+            "paused": paused,
             "filters": filter_query(request),
             "examples": examples,
             "count": count,
@@ -75,11 +103,15 @@ async def run_matching_now(request: PageRequest) -> Dialog:
     )
 
 
-async def _preview(request: PageRequest, wanted: RunNowRequest) -> tuple[CappedCount, list[ExecutionSummary]]:
-    count, pages, examples = 0, 0, list[ExecutionSummary]()
+async def _preview(
+    request: PageRequest, wanted: RunNowRequest
+) -> tuple[CappedCount, int, list[ExecutionSummary]]:
+    """Return the number of matching runs, the number of paused ones among them, and some examples."""
+    count, paused, pages, examples = 0, 0, 0, list[ExecutionSummary]()
     async with aclosing(waiting_runs(request, wanted)) as listed:
         async for rows in listed:
             if pages == PAGES_COUNTED:
-                return CappedCount(count=count, exact=False), examples
+                return CappedCount(count=count, exact=False), paused, examples
             count, pages, examples = count + len(rows), pages + 1, [*examples, *rows][:EXAMPLES]
-    return CappedCount(count=count), examples
+            paused += sum(row.paused for row in rows)
+    return CappedCount(count=count), paused, examples
