@@ -5,6 +5,7 @@ import re
 import threading
 from contextlib import asynccontextmanager
 
+import httpx
 import pytest
 
 from flowfabric import Fatal, FlowFabric
@@ -13,9 +14,9 @@ from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.engine.operations import waiting_lanes
+from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
 from tests.kit.harness import Bed
-from tests.server.roles import client_of
 from tests.server.ui.reading import link, read, text
 from tests.support.outage import add_limited, add_shop, failing_runs, fill_lane
 from tests.support.simulations import on
@@ -43,10 +44,12 @@ def engine(sim):
 
 
 @asynccontextmanager
-async def signed_in(engine):
-    async with client_of(engine) as client:
-        await client.post("/ui/sign-in", data={"token": "admin"}, headers={"Sec-Fetch-Site": "same-origin"})
+async def browsing(engine):
+    service = Service(engine, ServerOptions())
+    transport = httpx.ASGITransport(make_app(service))
+    async with httpx.AsyncClient(transport=transport, base_url="http://server") as client:
         yield client
+    service.close()
 
 
 async def causes(engine, lane):
@@ -105,7 +108,7 @@ async def test_sleeping_and_failing_runs_are_no_cause_but_count_among_the_open_r
 
 
 async def test_lanes_beyond_the_first_are_counted_and_named_with_their_namespace():
-    async with Bed(MemoryStore()) as bed, bed.make_engine(None) as engine, signed_in(engine) as client:
+    async with Bed(MemoryStore()) as bed, bed.make_engine(None) as engine, browsing(engine) as client:
         for namespace, number in [*(("shop", number) for number in range(11)), ("office", 0)]:
             await engine.execute(bed.creation(namespace=namespace, lane_id=f"mail{number}"))
             await bed.advance(1)
@@ -154,7 +157,7 @@ async def test_threads_of_cancelled_runs_show_as_busy_slots_until_they_return(si
             ]:
                 await asyncio.sleep(0.02)
 
-    async with ff, ff.worker(concurrency=2, lease_ttl_ms=3_000), signed_in(ff.engine) as client:
+    async with ff, ff.worker(concurrency=2, lease_ttl_ms=3_000), browsing(ff.engine) as client:
         try:
             hung = [await ff.submit("export") for _ in range(2)]
             for _ in hung:
