@@ -102,3 +102,12 @@ async def test_run_now_ends_no_delay_that_has_begun_since(bed, conditions):
     await bed.fail(late)
     assert (await run_all_now(bed.engine, RunNowRequest(filter=Filter(**conditions), as_of=as_of))).done == 1
     assert await bed.state(late.execution_id) is PublicState.DELAYED
+
+
+async def test_an_execution_that_was_paused_since_stays_paused(bed):
+    early, late = await bed.create(), await bed.create()
+    await bed.execute(c.PauseExecutionArgs(execution_id=early))
+    as_of = ask(bed)
+    await bed.execute(c.PauseExecutionArgs(execution_id=late))
+    preview = c.PreviewBulkArgs(act=BulkAct.UNPAUSE, filter=Filter(), as_of=as_of, with_ids=True)
+    assert (await bed.execute(preview)).execution_ids == (early,)

@@ -134,7 +134,7 @@ async def test_a_quota_shows_its_use_and_links_to_its_waiting_runs(client, ff):
     page = await read(client, "/ui/budgets")
     assert "5 waiting . 1 running without a key." in text(page)
     assert "acme 1 3" in text(page)
-    assert link(page, "5 waiting").endswith(f"quota={ff.quota('smtp').quota_policy_id}")
+    assert text(await read(client, link(page, "5 waiting"))).startswith("5 runs")
 
 
 @every_store

@@ -34,8 +34,7 @@ from flowfabric.core.filters import ended_or_created_at, matching_since
 from flowfabric.core.outlines import MATCHING_SINCE_FIELDS
 from flowfabric.core.records import Bulk, BulkProgress, spread_identity
 from flowfabric.core.rules.bulk import view_of
-from flowfabric.core.state import is_terminal, public_state
-from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.core.state import is_paused, is_terminal, public_state
 from flowfabric.engine.operations.deletions import delete_executions
 from flowfabric.engine.operations.lists import (
     EXAMINED_PER_CALL,
@@ -256,6 +255,8 @@ def _matching_at(
     """Leave out the executions that have begun to match after a cut-off time."""
     if act is BulkAct.DELETE:  # It changes no unfinished execution, and must list each as a refusal.
         return [one for one in matches if ended_or_created_at(one) <= until]
+    if act is BulkAct.UNPAUSE:  # A pause is a transition.
+        matches = [one for one in matches if one.last_transition_at <= until]
     searched = _candidates(act, criteria)
     return [one for one in matches if matching_since(one, searched) <= until]
 
@@ -301,8 +302,7 @@ def _would_change(act: BulkAct, execution: Outline) -> bool:
         return not execution.cancelled_by
     if act is BulkAct.WAIVE:
         return bool(execution.if_waived)
-    is_blocked = any(blocker.kind is BlockerKind.OPERATOR for blocker in execution.blockers)
-    return (is_blocked or execution.pause_reason is not None) == (act is BulkAct.UNPAUSE)
+    return is_paused(execution) == (act is BulkAct.UNPAUSE)
 
 
 def _passes(act: BulkAct) -> int:
