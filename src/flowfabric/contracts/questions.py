@@ -164,6 +164,7 @@ class QuestionInfo(Value):
     waitpoint_id: WaitpointId
     name: str
     question: str
+    """The question's text. Once an approver has edited a call's arguments, it shows the edited ones."""
     choices: dict[str, str]
     """Maps each choice's label to the JSON payload that selecting it sends."""
     payload_schema: str

@@ -8,13 +8,22 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from decimal import Decimal
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from flowfabric.contracts.states import WaitpointState
+from flowfabric.core.records import DiscardedVote
 from flowfabric.util.json_text import exact_text, parse_exact
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from flowfabric.core.records import Question, Waitpoint
+
+DISCARDED_MAX: Final = 100
+"""The number of discarded votes that a question keeps. Earlier ones remain among the run's signals."""
+REASON_CHARS_MAX: Final = 300
 
 
 def is_approval(waitpoint: Waitpoint) -> bool:
@@ -73,6 +82,20 @@ def is_decided(question: Question) -> bool:
     """Return whether the approval has been refused or has reached its quorum."""
     assert question.terms is not None
     return len(question.votes) >= question.terms.quorum or not all(vote.approved for vote in question.votes)
+
+
+def without_votes(question: Question, cause: str, reasons: Mapping[str, str]) -> Question:
+    """Return the question without the votes of the people in ``reasons``, which it keeps as discarded."""
+    discarded = [
+        DiscardedVote(vote, cause, reasons[vote.by][:REASON_CHARS_MAX])
+        for vote in question.votes
+        if vote.by in reasons
+    ]
+    return replace(
+        question,
+        votes=tuple(vote for vote in question.votes if vote.by not in reasons),
+        discarded=(*question.discarded, *discarded)[-DISCARDED_MAX:],
+    )
 
 
 def refusal_schema(schema: str) -> str:

@@ -12,6 +12,7 @@ from flowfabric.core import questions
 from flowfabric.core.conditions import unmet_nodes
 from flowfabric.core.explain.commands import api_request
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, listing
+from flowfabric.core.question_texts import current_text
 from flowfabric.core.records import child_id
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.suspensions.resume import resume_condition
@@ -76,7 +77,7 @@ def explain_suspended(facts: Facts) -> Reason:
         details |= {"kept_signals": buffered, "timeout_behavior": suspension.timeout_behavior}
     if execution.awaited_executions:
         details["executions"] = execution.awaited_executions[:NAMES_SHOWN_MAX]
-    names = [question.text or question.name for question in asked]
+    names = [current_text(question) or question.name for question in asked]
     names += [name for waitpoint in facts.waitpoints for name in waitpoint.required_signal_names]
     command = resume if advice == _RESUME_IT else ""
     return Reason(WaitingReason.SUSPENDED, " ".join(sentences), advice, details, tuple(names), command)
@@ -103,7 +104,8 @@ def _describe_unmet(node: Unmet) -> str:
 
 
 def _describe_question(question: Question) -> str:
-    return f"{'an answer to' if question.terms is None else 'approval of'} {question.text or question.name!r}"
+    awaited = "an answer to" if question.terms is None else "approval of"
+    return f"{awaited} {current_text(question) or question.name!r}"
 
 
 def _progress_of(question: Question, now: int) -> list[str]:
@@ -156,7 +158,8 @@ def _missing_details(
         return {"missing": tuple(missing[:NAMES_SHOWN_MAX]), "timeout_at": suspension.timeout_at}
     missing = []
     for question in asked:
-        subject = f"{question.name!r}{f' ({question.text})' if question.text else ''}"
+        text = current_text(question)
+        subject = f"{question.name!r}{f' ({text})' if text else ''}"
         if question.terms is None:
             missing.append(f"an answer to {subject}")
             continue

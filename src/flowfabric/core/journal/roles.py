@@ -227,6 +227,14 @@ KINDS: Final = (
 )
 """The form of each role's entry: a value, a wake-up time, or signals."""
 
+WAIT_ORDINAL_STRIDE: Final = 1 << 18
+"""The amount added to the numeric part (the ordinal) of a wait's journal key when the wait is restarted.
+
+Journal entries are immutable, so a wait whose answer cannot be decoded needs a new key. The amount is larger
+than any ordinal that a loop can reach, so the keys do not collide. It is still small enough to allow a
+restart for every signal that an execution accepts.
+"""
+
 ORDER_PREFIX: Final = "flowfabric order "
 INTERRUPTION_NAME: Final = "left at work"
 STATE_COPY_SUFFIX: Final = "[0] copy"

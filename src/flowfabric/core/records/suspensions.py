@@ -89,6 +89,16 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sequence: int
 
 
+class DiscardedVote(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A vote that no longer counts."""
+
+    vote: Vote
+    cause: str
+    """One of ``replaced`` (by the same person), ``edit``, ``revoked`` and ``invalid``."""
+    reason: str = ""
+    """For an invalid vote, the handler's error."""
+
+
 class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A question that people answer through a waitpoint. If ``terms`` is set, it is an approval request."""
 
@@ -109,6 +119,12 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     editable: bool = False
     edited: str = ""
     """The arguments that the latest edit gave, as JSON, or an empty string if there was no edit."""
+    edited_by: str = ""
+    discarded: tuple[DiscardedVote, ...] = ()
+    """The latest votes that have stopped counting.
+
+    This and ``edited_by`` are only shown, and decide nothing, because release 0.2.0 drops them.
+    """
 
     @property
     def arguments(self) -> str:

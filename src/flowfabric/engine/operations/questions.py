@@ -9,6 +9,7 @@ from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, Questi
 from flowfabric.core.filters import text_prefix
 from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, WAITPOINTS, index_scope, question_order
 from flowfabric.core.projection import project
+from flowfabric.core.question_texts import current_text
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
@@ -124,7 +125,7 @@ def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Recor
         execution_id=waitpoint.execution_id,
         execution_kind=execution.execution_kind if isinstance(execution, Execution) else "",
         waitpoint_id=waitpoint.waitpoint_id,
-        question=question.text,
+        question=current_text(question),
         choices=dict(question.choices),
         payload_schema=waitpoint.payload_schema,
         input_preview=preview,

@@ -23,11 +23,12 @@ from pydantic_core import to_jsonable_python
 
 from flowfabric.codec import encode_value
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.core.question_texts import question_text
 from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.integrations.pydantic_ai.streaming import emit_text
 from flowfabric.task.base import runtime_of, step_options_of
 from flowfabric.task.calls.approvals import ApprovalWait
-from flowfabric.task.calls.call_questions import CallQuestion, question_text
+from flowfabric.task.calls.call_questions import CallQuestion
 from flowfabric.task.integration import Integration
 
 _ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")

@@ -16,6 +16,7 @@ from flowfabric.util.json_text import exact_text, indented, parse_exact
 
 PAYLOAD_CHARS_MAX: Final = 16_000
 SUMMARY_CHARS_MAX: Final = 160
+SENTENCE_ENDS: Final = (".", "?", "!", "…", "\u3002", "\uff1f", "\uff01")
 SPANS: Final = {
     "15m": "15 minutes",
     "1h": "hour",
@@ -103,9 +104,18 @@ def amounts(spent: dict[str, int]) -> str:
 
 
 def stressed(sentence: str, names: Sequence[str]) -> list[tuple[str, str]]:
-    """Split an explanation into texts, each with the quoted name that follows it, without the quotes."""
+    """Split an explanation into texts, each with the quoted name that follows it, without the quotes.
+
+    A name that ends a sentence with its own punctuation gets no full stop.
+
+    >>> stressed("Waiting for 'Ship it?'. Answer it.", ["Ship it?"])
+    [('Waiting for ', 'Ship it?'), (' Answer it.', '')]
+    """
     quoted = {repr(name): name for name in sorted(names, key=len, reverse=True)}
     parts = re.split(f"({'|'.join(map(re.escape, quoted))})", sentence) if quoted else [sentence]
+    for index in range(1, len(parts), 2):
+        if quoted[parts[index]].rstrip().endswith(SENTENCE_ENDS):
+            parts[index + 1] = parts[index + 1].removeprefix(".")
     return list(zip(parts[::2], [*map(quoted.__getitem__, parts[1::2]), ""], strict=True))
 
 

@@ -34,12 +34,13 @@ from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.core.journal.contract import type_misfit
-from flowfabric.core.journal.roles import Role
+from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, Role
 from flowfabric.core.payloads.payload_edits import with_value_labels_of
 from flowfabric.core.payloads.payload_marks import without_value_labels
+from flowfabric.core.question_texts import question_text
 from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
-from flowfabric.task.calls.call_questions import CallQuestion, question_about, question_text
+from flowfabric.task.calls.call_questions import CallQuestion, question_about
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import run_step
@@ -48,7 +49,6 @@ from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
-    WAIT_ORDINAL_STRIDE,
     SignalTimeout,
     has_type_changed,
     unreadable_signal,

@@ -1,17 +1,15 @@
-"""The arguments of a call that people are asked to approve: their text, their schema and their edits."""
+"""The arguments of a call that people are asked to approve: their schema and their edits."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 from contextlib import suppress
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.json_form import split_object
 from flowfabric.codec.type_schemas import arguments_schema
-from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX
 from flowfabric.core.payloads.payload_edits import with_marks_of, with_value_labels_of
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks, without_value_labels
 from flowfabric.core.questions import is_same_json
@@ -22,12 +20,6 @@ from flowfabric.util.arguments import refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-
-ITEM_CHARS: Final = 8
-"""The ratio between the length limits for strings and for collections in shortened tool arguments.
-
-If strings are cut to ``n`` characters, lists and dicts are cut to ``n // ITEM_CHARS`` items.
-"""
 
 
 class CallQuestion:
@@ -164,40 +156,3 @@ def question_about(
         return parameters.encode_by_name(parameters.with_field_defaults(values))
 
     return name, CallQuestion(data, schema, decode, editable=editable, complete=complete)
-
-
-def question_text(name: str, shown: str, notice: str = "") -> str:
-    """Return the text of the question about a call. Long arguments are shortened, and ``notice`` is added."""
-    if len(question := f"Call {name} with {shown}?") <= TEXT_CHARS_MAX:
-        return question
-    notice = notice or f"\nThis is shortened. The digest of all arguments is {_digest(shown)}."
-    room = limit = TEXT_CHARS_MAX - len(f"Call {name} with ?{notice}")
-    arguments = json.loads(shown)
-    while len(text := _compact(_shortened(arguments, limit))) > room and limit > ITEM_CHARS:
-        limit = limit * 9 // 10
-    return f"Call {name} with {text[:room]}?{notice}"
-
-
-def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:32]
-
-
-def _compact(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-
-
-def _shortened(value: Any, limit: int) -> Any:
-    """Truncate the long strings, lists and dicts in a value, so that the short ones stay visible.
-
-    >>> _shortened({"body": "x" * 99, "to": ["ada", "bob", "eve"]}, 16)
-    {'body': 'xxxxxxxxxxxxxxxx[83 more characters]', 'to': ['ada', 'bob', '[1 more items]']}
-    """
-    if isinstance(value, str) and len(value) > limit:
-        return f"{value[:limit]}[{len(value) - limit} more characters]"
-    if not isinstance(value, (list, dict)):
-        return value
-    count = max(limit // ITEM_CHARS, 1)
-    more = [f"[{len(value) - count} more items]"] if len(value) > count else []
-    if isinstance(value, list):
-        return [*(_shortened(item, limit) for item in value[:count]), *more]
-    return {key: _shortened(item, limit) for key, item in islice(value.items(), count)} | dict.fromkeys(more)

@@ -24,10 +24,18 @@ from msgspec.structs import replace
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.suspensions import Choice, Prompt
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import ACTIONS, JournalKey, Role, full_name_of, is_in_step, role_of, split
+from flowfabric.core.journal.roles import (
+    ACTIONS,
+    WAIT_ORDINAL_STRIDE,
+    JournalKey,
+    Role,
+    full_name_of,
+    is_in_step,
+    role_of,
+    split,
+)
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 

@@ -35,7 +35,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.journal.contract import type_misfit
 from flowfabric.core.journal.journal_pointer import first_wait_id, journal_pointer
-from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, JournalKey, Role
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.reruns.branches import current_members
@@ -46,7 +46,6 @@ from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
-    WAIT_ORDINAL_STRIDE,
     SignalTimeout,
     answer_schema,
     binding_for,

@@ -26,7 +26,16 @@ from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME
 from flowfabric.core.journal.order import Flag
-from flowfabric.core.journal.roles import KINDS, JournalKey, Role, escape, is_digest, shortened, unescape
+from flowfabric.core.journal.roles import (
+    KINDS,
+    WAIT_ORDINAL_STRIDE,
+    JournalKey,
+    Role,
+    escape,
+    is_digest,
+    shortened,
+    unescape,
+)
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, recording
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick
@@ -44,7 +53,6 @@ from flowfabric.task.journal.fatal_errors import fatal_errors_of, rebuilt, store
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
-from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.slips import Lack, Slip, missing_await, still_lacking
 from flowfabric.task.journal.stopped_cleanup import StoppedCleanup
 from flowfabric.task.leases.lease import Phase, Stop

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 
@@ -32,14 +32,6 @@ if TYPE_CHECKING:
     Payload = typing_extensions.TypeVar("Payload", default=Any)
 else:
     Payload = TypeVar("Payload")
-
-WAIT_ORDINAL_STRIDE: Final = 1 << 18
-"""The amount added to the numeric part (the ordinal) of a wait's journal key when the wait is restarted.
-
-Journal entries are immutable, so a wait whose answer cannot be decoded needs a new key. The amount is larger
-than any ordinal that a loop can reach, so the keys do not collide. It is still small enough to allow a
-restart for every signal that an execution accepts.
-"""
 
 
 class SignalTimeout(TimeoutError):

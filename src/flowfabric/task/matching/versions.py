@@ -33,13 +33,12 @@ from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import FORMAT_6
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import Role, role_of
+from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, Role, role_of
 from flowfabric.handlers.exceptions import Fatal, Retry
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failures import leaves
-from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
 from flowfabric.task.stored_errors.exceptions import summary

@@ -9,11 +9,17 @@ from flowfabric.codec.untyped import plain_values
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import state_word
 from flowfabric.core.instants import moment_of
-from flowfabric.core.journal.roles import JournalKey, Role, key_of_label, role_of, unescape
+from flowfabric.core.journal.roles import (
+    WAIT_ORDINAL_STRIDE,
+    JournalKey,
+    Role,
+    key_of_label,
+    role_of,
+    unescape,
+)
 from flowfabric.core.payloads.coded_payloads import coded_header, describe
 from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.state import state_copy
 from flowfabric.task.stored_errors.exceptions import summary

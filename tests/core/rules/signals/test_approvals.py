@@ -6,9 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.questions import ApprovalTerms, RequestApprovalArgs, RevokeAnswerArgs
+from flowfabric.contracts.questions import (
+    AnswerQuestionArgs,
+    ApprovalTerms,
+    RequestApprovalArgs,
+    RevokeAnswerArgs,
+)
 from flowfabric.contracts.signals import LINK_SOURCE, DeliverApprovalSignalArgs, SignalDuplicate, SignalEffect
 from flowfabric.contracts.suspensions import UnreadableSignal
+from flowfabric.core.records import Waitpoint
 from flowfabric.core.tokens import personal_token
 from tests.core import requests
 from tests.core.harness import LANE, new_id
@@ -216,3 +222,27 @@ def test_a_vote_through_an_operator_needs_a_payload_and_keeps_its_signal_id(book
     with book.refuses(errors.InvalidInput):
         book.run(vote)
     assert book.run(replace(vote, payload=b'{"approved": true}')).signal_id == vote.signal_id
+
+
+def test_a_vote_that_stops_counting_is_kept_with_the_cause(book):
+    approval = Approval(book, ApprovalTerms(of=("ada", "bob", "cy"), quorum=2), **EDITABLE)
+    ids = {"execution_id": approval.execution_id, "name": "refund"}
+
+    def answer(person, amount):
+        payload = json.dumps({"approved": True, "arguments": {"amount": amount}}).encode()
+        book.run(AnswerQuestionArgs(**ids, by=person, payload=payload))
+
+    for person, amount in (("ada", 9), ("ada", 9), ("bob", 5)):
+        answer(person, amount)
+    book.run(RevokeAnswerArgs(**ids, person="bob"))
+    answer("ada", 7)
+    answer("cy", 7)
+    approval.ask(journal_ordinal=1, unreadable=(UnreadableSignal(sequence=5, reason="too little"),))
+    question = book.get(Waitpoint, f"{approval.execution_id}/{approval.request.waitpoint_id}").question
+    assert [(one.vote.by, one.vote.sequence, one.cause, one.reason) for one in question.discarded] == [
+        ("ada", 1, "replaced", ""),
+        ("ada", 2, "edit", ""),
+        ("bob", 3, "revoked", ""),
+        ("cy", 5, "invalid", "too little"),
+    ]
+    assert (question.edited_by, [vote.sequence for vote in question.votes]) == ("ada", [4])

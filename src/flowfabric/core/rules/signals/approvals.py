@@ -32,6 +32,7 @@ from flowfabric.core.questions import (
     may_answer,
     people_missing,
     refusal_schema,
+    without_votes,
 )
 from flowfabric.core.records import (
     Dedup,
@@ -145,9 +146,10 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
     execution = work.edit(execution)
     waitpoint = reopen_waitpoint(work, execution, waitpoint)
     waitpoint.required_signal_names = (args.name,)
-    votes = tuple(vote for vote in question.votes if vote.sequence not in reasons)
-    edited = "" if reasons and not votes else question.edited
-    waitpoint.question = replace(question, votes=votes, place=journal_key, edited=edited)
+    invalid = {vote.by: reasons[vote.sequence] for vote in question.votes if vote.sequence in reasons}
+    question = without_votes(question, "invalid", invalid)
+    edited = "" if reasons and not question.votes else question.edited
+    waitpoint.question = replace(question, place=journal_key, edited=edited)
     if is_decided(waitpoint.question):
         record_decision(work, execution, waitpoint)
     return waitpoint
@@ -204,12 +206,12 @@ def count_vote(
     approved = is_approving(payload)
     assert waitpoint.question is not None
     if approved and waitpoint.question.arguments:
-        question = _with_arguments(waitpoint.question, payload or b"", waitpoint.payload_schema)
+        question = _with_arguments(waitpoint.question, person, payload or b"", waitpoint.payload_schema)
         if not question.votes:
             _free_links(work, waitpoint)
         waitpoint.question = question
-    others = (vote for vote in waitpoint.question.votes if vote.by != person)
-    waitpoint.question = replace(waitpoint.question, votes=(*others, Vote(person, approved, sequence)))
+    question = without_votes(waitpoint.question, "replaced", {person: ""})
+    waitpoint.question = replace(question, votes=(*question.votes, Vote(person, approved, sequence)))
     if is_decided(waitpoint.question):
         return SignalEffect.RESUME_CONDITION_SATISFIED
     return SignalEffect.APPENDED_TO_WAITPOINT
@@ -233,7 +235,7 @@ def _free_links(work: Work, waitpoint: Waitpoint) -> None:
             work.remove(used)
 
 
-def _with_arguments(question: Question, payload: bytes, schema: str) -> Question:
+def _with_arguments(question: Question, person: str, payload: bytes, schema: str) -> Question:
     """Compare an approval with the current arguments of its call, and return the question after any edit."""
     try:
         arguments = parse_exact(without_marks(payload, "json")).get("arguments")
@@ -254,7 +256,8 @@ def _with_arguments(question: Question, payload: bytes, schema: str) -> Question
     if omitted := _omitted_arguments(question.arguments, arguments, schema):
         rule = f"$.arguments: an edit must list all arguments, and lacks {', '.join(omitted)}"
         raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
-    return replace(question, edited=given, votes=())
+    question = without_votes(question, "edit", {vote.by: "" for vote in question.votes})
+    return replace(question, edited=given, edited_by=person)
 
 
 def _omitted_arguments(current: str, edit: object, schema: str) -> list[str]:

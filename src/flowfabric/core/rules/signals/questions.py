@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import AnswerQuestionArgs, AnswerRevoked, RevokeAnswerArgs
 from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
-from flowfabric.core.questions import is_for_anybody
+from flowfabric.core.questions import is_for_anybody, without_votes
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.fencing import not_active
 from flowfabric.core.rules.shared.operator_log import log_action
@@ -95,13 +95,12 @@ def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
         return AnswerRevoked()
     if len(question.revoked) >= REVOKED_MAX:
         raise errors.LimitExceeded(revoked=REVOKED_MAX)
-    votes = tuple(vote for vote in question.votes if vote.by != args.person)
+    question = without_votes(question, "revoked", {args.person: ""})
     # Every vote since an edit has given the edited arguments, so the edit lasts as long as one of them does.
     work.edit(waitpoint).question = replace(
         question,
-        votes=votes,
         revoked=(*question.revoked, args.person),
-        edited=question.edited if votes else "",
+        edited=question.edited if question.votes else "",
     )
     work.edit(execution).last_mutation_at = work.now
     log_action(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,20 +15,19 @@ from flowfabric.core.explain.facts import listing
 from flowfabric.core.instants import relative_words
 from flowfabric.core.journal.roles import Role, role_of, step_title
 from flowfabric.core.payloads.coded_payloads import describe
+from flowfabric.core.question_texts import current_text
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
-from flowfabric.core.rules.journal import journal_entry
 from flowfabric.server.ui.formats import amounts, look
 from flowfabric.server.ui.held_back import shown_state
 from flowfabric.server.ui.timeline.calls import ROLLBACK
+from flowfabric.server.ui.timeline.entries import value_of
 from flowfabric.server.ui.timeline.spans import FAILED_OUTCOMES, Activity, is_awaited, item_spans
+from flowfabric.server.ui.timeline.waits import CAUSES, Wait, read_wait
 
 if TYPE_CHECKING:
     from flowfabric.core.records import ChildGroup, Execution
     from flowfabric.server.ui.timeline.calls import Item, Node
     from flowfabric.server.ui.timeline.story import Story
-
-_FROM_PEOPLE: Final = ("approval", "human")
-"""The categories of the answers that are given by name and through a link."""
 
 
 class Caption(msgspec.Struct, kw_only=True):
@@ -70,14 +69,12 @@ def _plain_caption(story: Story, node: Node) -> Caption:
         name = group_name(segment.name) or segment.name
         return Caption(prefix=f"Branch {segment.number + 1} of", step=name)
     name, own = step_title(segment.name), node.own
+    if (wait := read_wait(story, node)) is not None:
+        return _wait(story, wait, name)
     for item in reversed(own):
-        if isinstance(item.source, Waitpoint):
-            return _unanswered(story, item.source, name)
         if (group := story.groups.get(item.key)) is not None:
             return _children(story, group, name)
         if isinstance(entry := item.source, JournalRecord) and item.attachment is None:
-            if role_of(entry) is Role.WAIT:
-                return _answered(own, entry, name)
             if role_of(entry) is Role.SLEEP:
                 return _sleep(story, item, entry, name)
             if role_of(entry) is Role.REPLY:
@@ -165,31 +162,55 @@ def _sleep(story: Story, item: Item, entry: JournalRecord, name: str) -> Caption
     return caption
 
 
-def _answered(own: list[Item], entry: JournalRecord, name: str) -> Caption:
-    signals = () if entry.timed_out else journal_entry(entry).signals
-    asked = [value_of(item.source) for item in own if item.attachment is Role.QUESTION]
-    question = str(_member(asked[-1], "text") or "") if asked else ""
-    senders = list(dict.fromkeys(signal.source_identity for signal in signals if signal.source_identity))
-    is_personal = bool(signals) and signals[-1].signal_category in _FROM_PEOPLE
-    if is_personal and isinstance(verdict := _member(signals[-1].payload, "approved"), bool):
-        verb, people = ("approved", listing(senders)) if verdict else ("refused", listing(senders[-1:]))
-        return Caption(
-            prefix="Approval", step=question or name, detail=f"{verb} by {people}" if people else verb
+def _wait(story: Story, wait: Wait, name: str) -> Caption:
+    """Return a wait's outcome, followed by what became of the answers that did not decide it."""
+    counted = [answer for answer in wait.answers if not answer.cause]
+    approvers = [answer.by for answer in counted if answer.approved]
+    progress = f"{len(approvers)} of {wait.quorum} approvals, from {listing(approvers)}"
+    if isinstance(wait.end, Waitpoint):
+        caption = _unanswered(story, wait, wait.end, name)
+    else:
+        is_decision = bool(counted) and counted[-1].approved is not None and not wait.end.timed_out
+        kind = "Approval" if is_decision or wait.quorum else "Signal" if wait.text is None else "Question"
+        caption = Caption(prefix=kind, step=wait.text or name)
+        senders = list(dict.fromkeys(answer.by for answer in counted if answer.by))
+        if wait.end.timed_out:
+            caption.detail = "timed out"
+        elif is_decision:
+            verb, people = ("approved", senders) if counted[-1].approved else ("refused", senders[-1:])
+            caption.detail = f"{verb} by {listing(people)}" if people else verb
+            approvers = [] if counted[-1].approved else approvers
+        elif senders:
+            caption.detail = f"from {listing(senders)}"
+        elif not wait.answers:
+            caption.detail = "resumed by an operator"
+        if wait.is_withdrawn and not wait.end.timed_out:
+            caption.detail = _joined(caption.detail, "no longer counts: the question has changed")
+    dropped = list(
+        dict.fromkeys(
+            f"{answer.by or 'a signal'} ({CAUSES[answer.cause][0]})"
+            for answer in wait.answers
+            if answer.cause
         )
-    detail = "timed out" if entry.timed_out else f"from {listing(senders)}" if senders else ""
-    if not (signals or entry.timed_out):
-        detail = "resumed by an operator"
-    return Caption(prefix="Question" if asked else "Signal", step=question or name, detail=detail)
+    )
+    remarks = _joined(
+        progress if approvers and wait.quorum else "",
+        wait.edited_by and f"edited by {wait.edited_by}",
+        f"not counted: {listing(dropped)}" if dropped else "",
+    )
+    parts = (remarks, caption.detail) if caption.tone == "ask" else (caption.detail, remarks)
+    caption.detail = _joined(*parts)
+    return caption
 
 
-def _unanswered(story: Story, waitpoint: Waitpoint, call_name: str) -> Caption:
+def _unanswered(story: Story, wait: Wait, waitpoint: Waitpoint, call_name: str) -> Caption:
     question, names = waitpoint.question, waitpoint.required_signal_names
     if not names and waitpoint.state != WaitpointState.ACTIVE:
         # A waitpoint has its signals' names only during a suspension.
         names = (call_name,)
     kind, awaited, name = "Signal", "the signal", " or ".join(names)
     if question is not None:
-        is_approval, name = question.terms is not None, question.text or question.name
+        is_approval, name = question.terms is not None, current_text(question) or question.name
         kind, awaited = ("Approval", "approval of") if is_approval else ("Question", "an answer to")
     elif names in ((), (OPERATOR_ONLY_NAME,), (TIMEOUT_ONLY_NAME,)):
         awaited = {OPERATOR_ONLY_NAME: "an operator", TIMEOUT_ONLY_NAME: "its timeout"}.get(
@@ -197,7 +218,9 @@ def _unanswered(story: Story, waitpoint: Waitpoint, call_name: str) -> Caption:
         )
         kind, name = "Wait", ""
     if not is_awaited(story, waitpoint):
-        return Caption(prefix=kind, step=name, detail="ended without an answer")
+        ending = f"ended without {'a decision' if wait.answers and wait.quorum else 'an answer'}"
+        detail = "withdrawn: the question has changed" if wait.is_withdrawn else ending
+        return Caption(prefix=kind, step=name, detail=detail)
     until = waitpoint.wait.timeout_at if waitpoint.wait else waitpoint.expires_at
     until = question.deadline if question is not None and question.terms is not None else until
     return Caption(
@@ -252,17 +275,6 @@ def _joined(*texts: str | int) -> str:
 # Stored values
 
 
-def value_of(entry: object) -> bytes:
-    """Return the JSON or the coded payload in a journal entry, or nothing for any other item."""
-    if not isinstance(entry, JournalRecord):
-        return b""
-    try:
-        return msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])[0]
-    except (msgspec.DecodeError, UnicodeError):
-        # A worker written in another language may record any bytes.
-        return entry.value or b""
-
-
 def error_of(story: Story, item: Item) -> str:
     """Return the error of a failed try, or an empty string for any other item."""
     source = item.source
@@ -284,11 +296,3 @@ def error_of(story: Story, item: Item) -> str:
 class _StoredError(msgspec.Struct):
     classes: list[tuple[str, str]]
     text: str
-
-
-def _member(data: bytes | None, name: str) -> object:
-    """Return a member of a JSON object, or None if the data is anything else."""
-    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-        member = msgspec.json.decode(data or b"", type=dict[str, msgspec.Raw]).get(name)
-        return member and msgspec.json.decode(member)
-    return None

@@ -163,6 +163,7 @@ class RowBuilder:
 
     async def _rows_of(self, story: Story, nodes: list[Node]) -> list[Row]:
         await story.load_samples([node.items for node in nodes])
+        await story.load_waits(node for node in nodes if not node.members)
         rows = []
         for node in nodes:
             if spans := spans_of(story, node.items):

@@ -12,11 +12,13 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import AttemptLifecycle
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.journal.roles import Role, call_digest, role_of
-from flowfabric.core.records import Execution, JournalRecord
+from flowfabric.core.records import Execution, JournalRecord, Signal
 from flowfabric.core.rules.budgets.costs import STEPS_MAX
-from flowfabric.core.rules.journal import journal_entry
-from flowfabric.server.ui.timeline.captions import cost_of, error_of, value_of
+from flowfabric.engine.operations.lists import load_all
+from flowfabric.server.ui.timeline.captions import cost_of, error_of
+from flowfabric.server.ui.timeline.entries import value_of
 from flowfabric.server.ui.timeline.spans import Activity, has_failed, item_spans
+from flowfabric.server.ui.timeline.waits import CAUSES, Wait, read_wait
 
 if TYPE_CHECKING:
     from flowfabric.server.ui.request import PageRequest
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.server.ui.timeline.story import Story
 
 TRIES_SHOWN: Final = 50
+ANSWERS_SHOWN: Final = 200
 RECORDS_SHOWN: Final = 50
 _WITH_RESULT: Final = (Role.STEP, Role.UNDO)
 
@@ -41,6 +44,16 @@ class Try(msgspec.Struct, kw_only=True):
     omitted_before: int = 0
 
 
+class ShownAnswer(msgspec.Struct, kw_only=True):
+    """One answer or signal that a wait has received."""
+
+    label: str
+    at: int | None
+    payload: bytes | None
+    detail: str
+    error: str
+
+
 class Selection(msgspec.Struct, kw_only=True):
     """The details of a row. The texts are in fields whose names make them masked for readers."""
 
@@ -48,6 +61,7 @@ class Selection(msgspec.Struct, kw_only=True):
     """Payloads with their titles."""
     error: str = ""
     tries: list[Try] = []
+    answers: list[ShownAnswer] = []
     logs: tuple[LogRecord, ...] = ()
     has_more_logs: bool = False
     cost: dict[str, int] | None = None
@@ -97,17 +111,13 @@ async def _execution(request: PageRequest, row: Row, execution: Execution) -> Se
 async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
     own, selection = node.own[-2 * TRIES_SHOWN :], Selection()
     await story.load(own)
+    if (wait := read_wait(story, node)) is not None:
+        await _add_answers(request, selection, story, wait)
     tries, usages = [], []
     for item in own:
         entry = item.source if isinstance(item.source, JournalRecord) else None
         role = None if entry is None else role_of(entry)
-        if entry is not None and role is Role.WAIT and not entry.timed_out:
-            selection.values += [
-                (f"From {signal.source_identity}" if signal.source_identity else "Payload", signal.payload)
-                for signal in journal_entry(entry).signals
-                if signal.payload
-            ]
-        elif role in _WITH_RESULT and (value := value_of(entry)) != b"null":
+        if role in _WITH_RESULT and (value := value_of(entry)) != b"null":
             selection.values.append(("Result", value))
         elif entry is not None and entry.process is not None:
             usages.append(str(entry.process))
@@ -131,6 +141,27 @@ async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
     selection.is_cost_known = bool(selection.cost) or len(story.step_costs) < STEPS_MAX
     await _add_logs(request, selection, story.execution.identity, call_digest(own[0].call))
     return selection
+
+
+async def _add_answers(request: PageRequest, selection: Selection, story: Story, wait: Wait) -> None:
+    if wait.proposed:
+        selection.values.append(("Arguments as first asked", wait.proposed.encode()))
+    answers = wait.answers[-ANSWERS_SHOWN:]
+    identities = [f"{story.execution.identity}/{answer.sequence}" for answer in answers if answer.at is None]
+    stored = {signal.sequence: signal for signal in await load_all(request.engine.store, Signal, identities)}
+    for answer in answers:
+        signal = stored.get(answer.sequence) if answer.at is None else None
+        verb = {True: "approved", False: "refused", None: ""}[answer.approved]
+        sender = f"From {answer.by}" if answer.by else "Payload"
+        selection.answers.append(
+            ShownAnswer(
+                label=f"{answer.by} {verb}".strip() if verb else sender,
+                at=signal.accepted_at if signal else answer.at,
+                payload=signal.payload if signal else answer.payload,
+                detail=answer.cause and f"not counted: {CAUSES[answer.cause][1]}",
+                error=answer.reason,
+            )
+        )
 
 
 async def _add_logs(request: PageRequest, selection: Selection, execution_id: str, step_digest: int) -> None:

@@ -18,11 +18,13 @@ from flowfabric.core.journal.order import cancellations
 from flowfabric.core.journal.roles import (
     DRIFT_NAME,
     ORDER_PREFIX,
+    WAIT_ORDINAL_STRIDE,
     Role,
     is_digest,
     is_order_name,
     role_of,
 )
+from flowfabric.core.questions import is_approval
 from flowfabric.core.records import (
     ChildGroup,
     Execution,
@@ -34,6 +36,7 @@ from flowfabric.core.records import (
 from flowfabric.engine.operations.lists import load_all, load_executions, members
 from flowfabric.engine.shares import add_shares
 from flowfabric.server.ui.timeline.calls import Item
+from flowfabric.server.ui.timeline.entries import Asked, first_key, read_asked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
     from flowfabric.core.journal.roles import JournalKey
     from flowfabric.core.records import Attempt
     from flowfabric.engine.engine import Engine
+    from flowfabric.server.ui.timeline.calls import Node
 
 KEYS_MAX: Final = 20_000
 """The number of the latest journal entries that a timeline covers. A time range reaches earlier ones."""
@@ -51,6 +55,8 @@ WAITPOINTS_MAX: Final = 100
 """The number of the latest waitpoints that are searched for waits that ended without an answer."""
 ORDER_ENTRIES_MAX: Final = 100
 """The number of the latest entries of the event order that are searched for cancelled calls."""
+ROUNDS_MAX: Final = 200
+"""The number of repeated waits, and of one call's questions, whose entries are loaded to tell them apart."""
 
 _DIGEST_CHARS: Final = 64
 
@@ -81,6 +87,10 @@ class Story:
         """The costs of the loaded children, with their descendants."""
         self.failed_children: Sequence[str] = ()
         """The ids of all failed and expired children, or none if they are not all known."""
+        self.questions: dict[JournalKey, list[Item]] = {}
+        """The entries that describe what each waiting call has asked, by the call's first key."""
+        self.approvals: dict[JournalKey, Waitpoint] = {}
+        """The latest approvals, by the journal key of their outcome."""
         self._engine, self._store = engine, engine.store
         self._order_keys: list[JournalKey] = []
         self._expand: Callable[[str], str] | None = None
@@ -124,6 +134,43 @@ class Story:
         self._place(long_names)
         self.items += await self._unjournalled()
         self.items.sort(key=lambda item: item.at)
+        await self._join_rounds()
+
+    async def _join_rounds(self) -> None:
+        """Place a wait that continues after an invalid answer with the wait that it continues.
+
+        A wait that has restarted, or whose question has changed, also gets a later key, but its own row.
+        """
+        for item in self.items:
+            if item.attachment in (Role.QUESTION, Role.ARGUMENTS):
+                self.questions.setdefault(item.call, []).append(item)
+        later = [item for item in self.items if item.call[1] >= WAIT_ORDINAL_STRIDE]
+        if not later:
+            return
+        await self._load_questions(item.call for item in later[-ROUNDS_MAX:])
+        restarted = {item.call for item in self.items if item.attachment is Role.RESTART}
+        paths = {item.call: item.path for item in self.items if item.attachment is None}
+        for item in sorted(later, key=lambda item: item.call[1]):
+            name, ordinal = item.call
+            before = name, ordinal - WAIT_ORDINAL_STRIDE
+            is_new = any(asked.ordinal == ordinal for asked in self.asked_at(item.call))
+            if before in paths and before not in restarted and not is_new:
+                item.path = paths[item.call] = paths[before]
+
+    async def load_waits(self, nodes: Iterable[Node]) -> None:
+        """Load the questions and the outcomes of these calls. A sample could pair the wrong ones."""
+        calls = [item for node in nodes for item in node.own[-ROUNDS_MAX:] if item.attachment is None]
+        await self.load(calls)
+        await self._load_questions(item.call for item in calls)
+
+    async def _load_questions(self, calls: Iterable[JournalKey]) -> None:
+        firsts = {first_key(call) for call in calls}
+        await self.load(item for first in firsts for item in self.questions.get(first, ())[:ROUNDS_MAX])
+
+    def asked_at(self, call: JournalKey) -> list[Asked]:
+        """Return the loaded questions of a call, in the order of their entries."""
+        items = sorted(self.questions.get(first_key(call), ()), key=lambda item: item.key[1])
+        return [asked for item in items if item.attachment is Role.QUESTION and (asked := read_asked(item))]
 
     async def _read_keys(self, until: int | None) -> None:
         scope = indexes.index_scope(self.execution.identity, str(self.execution.journal_generation))
@@ -190,16 +237,20 @@ class Story:
         items = []
         for waitpoint in await load_all(self._store, Waitpoint, identities):
             is_open, question = waitpoint.waitpoint_id in open_ids, waitpoint.question
-            if waitpoint.wait is not None:
-                key = waitpoint.wait.name, waitpoint.wait.ordinal
-            elif is_open and question is not None and question.terms is not None:
+            if question is not None and question.terms is not None and (is_open or waitpoint.signal_count):
                 key = question.place
+            elif waitpoint.wait is not None:
+                key = waitpoint.wait.name, waitpoint.wait.ordinal
             elif is_open and waitpoint.state == WaitpointState.ACTIVE:
                 key = waitpoint.waitpoint_id, 0
             else:
                 continue
             is_current = waitpoint.last_round == self.execution.restart_count
-            if key not in recorded and (is_open or (is_current and waitpoint.attempt_index >= first_attempt)):
+            if not (is_open or (is_current and waitpoint.attempt_index >= first_attempt)):
+                continue
+            if is_approval(waitpoint):
+                self.approvals.setdefault(key, waitpoint)
+            if key not in recorded:
                 items.append(Item(key, waitpoint.closed_at or self.now, source=waitpoint))
         return items
 
