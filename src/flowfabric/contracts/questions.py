@@ -197,7 +197,10 @@ class ListQuestionsArgs(Command[QuestionsPage]):
     """List open questions."""
 
     of: Name | None = None
-    """A person's name. If set, only the questions that still await this person's answer are returned."""
+    """A person's name. If set, only the questions that still await this person's answer are returned.
+
+    With ``waitpoint_id`` or ``instead_of``, so are those that the person may answer again.
+    """
     execution_id: ExecutionId | None = None
     waitpoint_id: WaitpointId | None = None
     approvals_only: bool = False

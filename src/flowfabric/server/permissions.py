@@ -303,6 +303,11 @@ def is_read(command: Command[Any]) -> bool:
     return Role.READ in roles_for(operation_name(type(command)))
 
 
+def may_answer_for_others(principal: Principal) -> bool:
+    """Return whether the principal may answer a question in another person's name."""
+    return principal.may(_OPERATES)
+
+
 def as_principal(principal: Principal, command: C) -> C:
     """Return ``command``, adjusted so that it does no more than the principal is allowed to do.
 
@@ -321,7 +326,7 @@ def as_principal(principal: Principal, command: C) -> C:
     is_deletion = isinstance(command, StartBulkArgs) and command.act is BulkAct.DELETE
     if is_deletion and not principal.may(roles_for("delete_execution")):
         raise Unauthorized("Deleting runs requires the role admin.")
-    if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
+    if isinstance(command, AnswerQuestionArgs) and not may_answer_for_others(principal):
         return replace(command, by=_own_name(principal, command.by))
     if isinstance(command, ListQuestionsArgs) and not principal.may(_READS):
         return replace(command, of=_own_name(principal, command.of))

@@ -32,13 +32,13 @@ class Site(NamedTuple):
 
 
 @asynccontextmanager
-async def open_site(url, public_url=None):
+async def open_site(url, public_url=None, **more_options):
     shop = Shop(FlowFabric(url, namespace="shop"))
     tokens = (
         entry_for(TOKEN, "ana", [Role.OPERATOR], None),
         entry_for(ADMIN_TOKEN, "adam", [Role.ADMIN], None),
     )
-    options = ServerOptions(tokens=tokens, public_url=public_url)
+    options = ServerOptions(tokens=tokens, public_url=public_url, **more_options)
     async with shop.ff, shop.ff.worker(drain_timeout_s=0.1), Engine(store_for(url)) as engine:
         server = make_server(engine, replace(read_settings({}, {}, None), options=options))
         with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -66,9 +66,58 @@ async def test_a_refresh_waits_while_a_field_has_focus_and_keeps_its_input(open_
     await shop.question()
     await page.wait_for_timeout(3_000)
     await expect(page.locator(".card")).to_have_count(1)
+    await expect(page.locator("#connection")).to_have_text("paused")
     await page.get_by_label("Cents").blur()
     await expect(page.locator(".card")).to_have_count(2)
     await expect(page.get_by_label("Cents")).to_have_value("12")
+
+
+async def test_a_cursor_in_a_filter_stops_no_update(open_page, shop):
+    await shop.invoices(2)
+    page = await open_page("/ui/executions")
+    since = page.locator("[name=since]")
+    await since.click()
+    await shop.invoices(4)
+    await expect(page.locator(".row")).to_have_count(2)
+    await expect(since).to_be_focused()
+    await expect(page.locator("#connection")).to_have_text("live")
+    await page.keyboard.type("1h")
+    await expect(page.locator("#connection")).to_have_text("paused")
+    await page.keyboard.press("Enter")
+    await expect(page).to_have_url("/ui/executions?since=1h")
+    await shop.invoices(6)
+    await expect(page.locator(".row")).to_have_count(3)
+    await expect(page.locator("#connection")).to_have_text("live")
+
+
+@pytest.mark.parametrize("cause", ["selection", "dialog"])
+async def test_a_page_that_waits_for_its_reader_is_not_called_live(open_page, shop, cause):
+    await shop.invoices(1)
+    page = await open_page("/ui/executions?state=failed")
+    await expect(page.locator("#connection")).to_have_text("live")
+    if cause == "selection":
+        await page.locator("main h1").dblclick(position={"x": 40, "y": 12})
+    else:
+        await link(page, "Replay all").click()
+    await expect(page.locator("#connection")).to_have_text("paused")
+    await shop.invoices(3)
+    await page.keyboard.press("Escape")
+    await page.evaluate("getSelection().removeAllRanges()")
+    await expect(page.locator("#connection")).to_have_text("live")
+    await expect(page.locator(".row")).to_have_count(2)
+
+
+async def test_a_page_whose_refresh_hangs_is_not_called_live(open_page, shop):
+    page = await open_page("/ui/inbox")
+    await page.clock.install()
+    held = asyncio.Queue()
+    await page.route("**/ui/inbox", held.put)
+    await shop.question()
+    refresh = await held.get()
+    await page.clock.run_for(5_000)
+    await expect(page.locator("#connection")).to_have_text("no response")
+    await refresh.continue_()
+    await expect(page.locator("#connection")).to_have_text("live")
 
 
 async def test_a_hidden_tab_holds_no_stream_and_catches_up(open_page, site):

@@ -10,7 +10,14 @@ from flowfabric.core.filters import text_prefix
 from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, WAITPOINTS, index_scope, question_order
 from flowfabric.core.projection import project
 from flowfabric.core.question_texts import current_text
-from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
+from flowfabric.core.questions import (
+    is_overdue,
+    may_answer,
+    open_question,
+    people_asked,
+    people_missing,
+    waits_for,
+)
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import (
@@ -39,6 +46,8 @@ _WAITPOINTS_CHUNK: Final = 500
 async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Envelope) -> QuestionsPage:
     """Return a page of open questions, with their answers so far and a preview of each execution's input."""
     after, now = parse_cursor(args.cursor), await engine.store.now()
+    # A person who has answered may answer again, so a lookup of one question still finds it.
+    concerns = waits_for if args.waitpoint_id is None and args.instead_of is None else may_answer
 
     async def load_matching(identities: Iterable[str]) -> list[tuple[Waitpoint, Question]]:
         return [
@@ -47,7 +56,7 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
             if args.waitpoint_id in (None, waitpoint.waitpoint_id)
             if (question := open_question(waitpoint)) is not None and not is_overdue(question, now)
             if question.terms is not None or not args.approvals_only
-            if args.of is None or waits_for(question, args.of, now)
+            if args.of is None or concerns(question, args.of, now)
         ]
 
     substitute = None

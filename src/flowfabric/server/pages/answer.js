@@ -77,7 +77,7 @@ async function send(link, answer) {
   if (status === 200 && link.hasValidators && body.effect === "appended_to_waitpoint") return UNCHECKED;
   if (status === 200 && !body.duplicate) return "Thank you. Your answer was received.";
   if (status === 200 || body.code === "idempotency_conflict") return ANSWERED;
-  return CLOSED;
+  return `Your answer was not recorded. ${CLOSED}`;
 }
 
 function addButton(link, label, answerOf) {

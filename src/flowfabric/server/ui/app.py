@@ -95,9 +95,8 @@ async def _admit(request: PageRequest) -> Response:
     if roles:
         grant = request.grant
         if service.tokens and grant is None:
-            return RedirectResponse(
-                request.url("sign-in", back=request.back if http.method == "POST" else request.here()), 303
-            )
+            query = {"back": request.back, "lost": 1} if http.method == "POST" else {"back": request.here()}
+            return RedirectResponse(request.url("sign-in", **query), 303)
         principal = ANYONE if grant is None else grant.entry.principal
         request.principal = http.scope["principal"] = principal
         # Reading the property rejects a namespace other than the one that the token is bound to.
@@ -113,7 +112,7 @@ async def _admit(request: PageRequest) -> Response:
     return await request.route.endpoint(request)
 
 
-@route("GET", "sign-in", None, query=("reloaded",))
+@route("GET", "sign-in", None, query=("reloaded", "lost"))
 async def ask_for_token(request: PageRequest) -> Response:
     """Show the sign-in form, or redirect if the user is already signed in.
 
@@ -126,7 +125,7 @@ async def ask_for_token(request: PageRequest) -> Response:
     return request.render("sign_in", reload=not is_from_here and request.query("reloaded") is None)
 
 
-@route("POST", "sign-in", None, query=("reloaded",), fields={"token": ()})
+@route("POST", "sign-in", None, query=("reloaded", "lost"), fields={"token": ()})
 async def sign_in(request: PageRequest) -> Response:
     """Exchange a token for a session."""
     session = await open_session(request.service, request.form.get("token", "").strip())

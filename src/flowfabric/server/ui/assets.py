@@ -18,6 +18,7 @@ ASSETS: Final = {
     "icon.svg": "image/svg+xml",
     "page.css": "text/css",
     "page.js": "text/javascript",
+    "answers.js": "text/javascript",
     "zone.js": "text/javascript",
     "timeline.css": "text/css",
     "timeline.js": "text/javascript",

@@ -26,6 +26,7 @@ from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
+from flowfabric.server.ui.answerers import answerers
 from flowfabric.server.ui.assets import asset_path
 from flowfabric.server.ui.held_back_notice import notice_of, sentences
 from flowfabric.server.ui.tags import original_of, shown_tags, with_tag
@@ -276,5 +277,5 @@ def _templates() -> jinja2.Environment:
     templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
     templates.globals.update(original_of=original_of)
     templates.globals.update(VERSION=installed_version(), STORE_FORMAT=STORE_FORMAT)
-    templates.filters.update(notice=notice_of, sentences=sentences)
+    templates.filters.update(answerers=answerers, notice=notice_of, sentences=sentences)
     return templates

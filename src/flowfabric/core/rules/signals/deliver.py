@@ -158,7 +158,7 @@ def _signal_keys(args: DeliverSignalArgs | BufferSignalArgs) -> tuple[Key, ...]:
 
 def _signal_id_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tuple[Key, ...]:
     """Return the key of the deduplication record for the signal's id. That record rarely exists yet."""
-    return (key_for(Dedup, f"{_id_dedup_scope(args.execution_id)}/{args.signal_id}"),)
+    return (key_for(Dedup, receipt_identity(args.execution_id, args.signal_id)),)
 
 
 @rule(DeliverSignalArgs, reads=_signal_keys, creates=_signal_id_key)
@@ -434,7 +434,7 @@ def receive(
 def received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
     """Return the id of an earlier signal with the same id or idempotency key, or None."""
     if recall(work, _id_dedup_scope(execution_id), incoming.signal_id) is not None:
-        earlier = work.read(Dedup, f"{_id_dedup_scope(execution_id)}/{incoming.signal_id}")
+        earlier = work.read(Dedup, receipt_identity(execution_id, incoming.signal_id))
         if earlier is not None and work.envelope.differs_from(earlier.digest):
             raise errors.IdempotencyConflict(idempotency_key=work.envelope.request_id)
         return incoming.signal_id
@@ -510,12 +510,17 @@ def _id_dedup_scope(execution_id: str) -> str:
     return f"{execution_id}/signal"
 
 
+def receipt_identity(execution_id: str, signal_id: str) -> str:
+    """Return the identity of the ``Dedup`` record that exists once a signal has been accepted."""
+    return f"{_id_dedup_scope(execution_id)}/{signal_id}"
+
+
 def dedup_identities(execution: Execution, signal: Signal) -> list[str]:
     """Return the identities under which a signal's id and its idempotency key may be stored."""
     owner, key = execution.execution_id, signal.idempotency_key
     holders = {mailbox_identity(owner, execution.mailbox_generation), f"{owner}/{signal.waitpoint_id}"}
     keyed = [f"{sender_dedup_scope(holder)}/{key}" for holder in sorted(holders) if key]
-    return [f"{_id_dedup_scope(owner)}/{signal.signal_id}", *keyed]
+    return [receipt_identity(owner, signal.signal_id), *keyed]
 
 
 def _content_digest(incoming: Incoming) -> bytes:

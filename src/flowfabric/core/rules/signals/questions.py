@@ -45,7 +45,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
     """
     execution, by = work.execution(args.execution_id), args.by or work.envelope.actor
     incoming = Incoming(
-        signal_id=minted_signal_id(args.execution_id, f"{work.envelope.request_id}/{by}"),
+        signal_id=answer_id(args.execution_id, work.envelope.request_id, by),
         request_digest=work.envelope.request_digest,
         signal_name=args.name,
         signal_category=APPROVAL_CATEGORY,
@@ -70,6 +70,11 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
         verdict=None if question.terms is None else "approved" if is_approving(args.payload) else "refused",
     )
     return outcome
+
+
+def answer_id(execution_id: str, request_id: str, person: str) -> str:
+    """Return the id of the signal that an answer with this request id becomes."""
+    return minted_signal_id(execution_id, f"{request_id}/{person}")
 
 
 @rule(RevokeAnswerArgs, idempotent=False)

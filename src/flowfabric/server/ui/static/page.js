@@ -1,32 +1,45 @@
-// Adds live updates, dialogs, undo and keyboard shortcuts. All pages also work without this script.
-const REFRESH_MS = 2000, UNDO_MS = 5000, FLASH_MS = 10000;
+// Adds live updates, dialogs and keyboard shortcuts. All pages also work without this script.
+const REFRESH_MS = 2000, LATE_MS = 5000, FLASH_MS = 10000;
 const KEEPALIVE_BYTES = 60000; // browsers refuse a larger request that may outlive its page
+// A sign-in proxy answers such a request with 401. Otherwise it would begin a sign-in, and void one in another tab.
+const HEADERS = { Accept: "text/html, application/json", "X-Requested-With": "XMLHttpRequest" };
 const FIELDS = "input:not([type=checkbox]), textarea";
-const one = (selector, root = document) => root.querySelector(selector);
-const all = (selector, root = document) => [...root.querySelectorAll(selector)];
+export const one = (selector, root = document) => root.querySelector(selector);
+export const all = (selector, root = document) => [...root.querySelectorAll(selector)];
 const dialog = one("dialog");
-const edited = new WeakSet(); // forms with unsent input
-const answers = new Map(); // form -> the answer that can still be undone
+export const edited = new WeakSet(); // forms with unsent input
 let latest, activeRequests = 0, pressing = false, stream, refreshTimer, flashTimer;
 let shown = location.pathname + location.search, refreshedAt = 0, clockOffset = 0, isLooking = false;
+let connection = "", lateRequests = 0, wasLive = false;
+
+export const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
+export const ownMain = (page) => one("#main[data-now]", page); // a proxy's page has none
+
+export function request(address, { body, headers, ...options } = {}) {
+  const post = body ? { method: "POST", body, keepalive: `${body}`.length < KEEPALIVE_BYTES } : {};
+  return fetch(address, { ...post, ...options, headers: { ...HEADERS, ...headers } });
+}
 
 // Fetches a page and merges it into the document. A newer request aborts an older one, except for a POST.
-async function show(address, { body, form, refresh, replace } = {}) {
+export async function show(address, { body, form, refresh, replace } = {}) {
   latest?.abort();
   const { signal } = (latest = new AbortController());
   if (!refresh) activeRequests++;
+  let isLate = false;
+  const lateTimer = setTimeout(() => {
+    isLate = true;
+    lateRequests++;
+    showStatus();
+  }, LATE_MS);
   try {
     const headers = refresh ? { "FlowFabric-Refresh": "1" } : {};
-    const keepalive = `${body}`.length < KEEPALIVE_BYTES;
-    const response = await fetch(address, body ? { method: "POST", body, keepalive } : { signal, headers });
+    const response = await request(address, body ? { body } : { signal, headers });
     const page = parse(await response.text());
-    const main = one("#main", page), url = new URL(response.url);
+    const main = ownMain(page), url = new URL(response.url);
     if (!body) url.hash = new URL(address, location).hash;
-    if (url.pathname.endsWith("/ui/sign-in") || (refresh && response.status === 404)) return location.reload();
-    if (!main || (refresh && !response.ok)) throw new Error(response.statusText);
+    if (refresh && response.status === 404) return location.reload();
+    if (!main || url.pathname.endsWith("/ui/sign-in") || (refresh && !response.ok)) throw new Error(response.statusText);
     if (one("#dialog-title", main)) return openDialog(main);
-    const refused = body && !response.ok && form.id && page.getElementById(form.id);
-    if (refused) return showErrors(form, refused);
     edited.delete(form);
     if (dialog.contains(form ?? null)) dialog.close();
     if (signal.aborted || (refresh && isBusy())) refreshSoon();
@@ -36,17 +49,28 @@ async function show(address, { body, form, refresh, replace } = {}) {
     }
     if (body) showFlash(...one("#flash", page).childNodes);
   } catch {
-    refreshSoon();
-    if (signal.aborted && !body) return;
-    listen(null, "no connection");
-    const message = "The server did not respond. It is safe to try again.";
-    if (!refresh) dialog.open ? one("[role=alert]", dialog).replaceChildren(message) : showFlash(message);
+    if (signal.aborted && !body) return refreshSoon();
+    let message = ["The server did not respond. It is safe to try again."];
+    if (await isSignedOut()) {
+      // Loading the page leads through the sign-in and back, but would lose what the reader has begun.
+      const hasWork = body || dialog.open || one("#notices p, .pending") || all("form").some((other) => edited.has(other));
+      if (wasLive && !hasWork) return location.reload();
+      awaitSignIn();
+      message = body ? ["This was not done, because your sign-in has ended. ", signInLink(), ", and then repeat it."] : null;
+    } else {
+      listen(null, "no connection");
+      refreshSoon();
+    }
+    if (!refresh && message) dialog.open ? one("[role=alert]", dialog).replaceChildren(...message) : showFlash(sentence(...message));
   } finally {
     if (!refresh) activeRequests--;
+    clearTimeout(lateTimer);
+    if (isLate) lateRequests--;
+    showStatus();
   }
 }
 
-function parse(html) {
+export function parse(html) {
   const page = new DOMParser().parseFromString(html, "text/html");
   dispatchEvent(new CustomEvent("fetched", { detail: page })); // for zone.js
   return page;
@@ -93,16 +117,7 @@ function openDialog(main) {
   one("[autofocus]", dialog)?.focus();
 }
 
-// Shows a refused answer in its card. The card counts as edited, so that a refresh keeps its values.
-function showErrors(form, refused) {
-  const card = document.importNode(refused, true);
-  one("[autofocus]", card)?.removeAttribute("autofocus"); // it applies only when a page loads
-  form.replaceWith(card);
-  edited.add(card);
-  (one("[aria-invalid]", card) ?? one("[name=pressed]", card)).focus();
-}
-
-function showFlash(...nodes) {
+export function showFlash(...nodes) {
   const flash = one("#flash");
   flash.replaceChildren(...nodes);
   one("button", flash)?.focus();
@@ -110,15 +125,67 @@ function showFlash(...nodes) {
   flashTimer = setTimeout(() => flash.replaceChildren(), FLASH_MS);
 }
 
+function sentence(...nodes) {
+  const span = make("span");
+  span.append(...nodes);
+  return span;
+}
+
+// The end of a sign-in
+
+// A new tab keeps what has been typed in this one.
+const signInLink = (className = "") => make("a", { href: location.href, target: "_blank", className, textContent: "Sign in again" });
+
+// A redirect to another site fails like a lost connection, so this request follows none.
+export async function isSignedOut() {
+  try {
+    const response = await request(location.href, { redirect: "manual", headers: { "FlowFabric-Refresh": "1" } });
+    if (response.type === "opaqueredirect") return true;
+    return [200, 401, 403].includes(response.status) && !ownMain(parse(await response.text()));
+  } catch {
+    return false;
+  }
+}
+
+// Asks only while the page has the focus, so as not to disturb a sign-in in another tab.
+export function awaitSignIn() {
+  listen(null, "signed out");
+  if (one("#signed-out")) return;
+  const notice = make("p", { id: "signed-out", role: "alert" });
+  notice.append(sentence("Your sign-in has ended, so this page no longer updates."), signInLink("button"));
+  one("#notices").append(notice);
+  const ask = async () => {
+    if (!document.hasFocus() || (await isSignedOut())) return setTimeout(ask, REFRESH_MS);
+    notice.remove();
+    if (!stream) listen(null, "paused");
+    refreshSoon();
+  };
+  setTimeout(ask, REFRESH_MS);
+}
+
 // Live updates
 
-const isBusy = () =>
-  activeRequests || pressing || answers.size || dialog.open || !getSelection().isCollapsed || document.activeElement.matches(FIELDS);
+// A refresh could move what the reader is working on. A mere cursor in a filter is no such work.
+function isReaderBusy() {
+  const field = document.activeElement;
+  const isTyping = field?.matches(FIELDS) && (field.form?.method !== "get" || edited.has(field.form));
+  return isTyping || dialog.open || one(".pending") || !getSelection().isCollapsed;
+}
 
-function refreshSoon() {
+const isBusy = () => activeRequests || pressing || isReaderBusy();
+
+export function showStatus() {
+  const label = one("#connection"), isHeld = connection === "live" && isReaderBusy();
+  const status = isHeld ? "paused" : connection === "live" && lateRequests ? "no response" : connection;
+  if (label.dataset.state !== status) label.textContent = label.dataset.state = status;
+  label.title = isHeld ? "Updates wait while you type, select text or confirm something." : "";
+}
+
+export function refreshSoon() {
   refreshTimer ??= setTimeout(async () => {
     refreshTimer = null;
-    if (document.hidden) return;
+    if (document.hidden || one("#signed-out")) return;
+    showStatus();
     if (isBusy() || refreshedAt === null || Date.now() < refreshedAt + REFRESH_MS) return refreshSoon();
     refreshedAt = null; // marks a refresh in progress, so that a slow server gets one at a time
     await show(location.href, { refresh: true });
@@ -127,7 +194,11 @@ function refreshSoon() {
 }
 
 function listen(address, idleStatus = "") {
-  const setStatus = (status) => (one("#connection").textContent = one("#connection").dataset.state = status);
+  const setStatus = (status) => {
+    connection = status;
+    wasLive ||= status === "live";
+    showStatus();
+  };
   stream?.close();
   stream = address && !document.hidden ? new EventSource(address) : null;
   if (!stream) return setStatus(address ? "paused" : idleStatus);
@@ -168,56 +239,15 @@ async function post(form, body) {
   form.ariaBusy = "true";
   await show(form.getAttribute("action"), { body, form });
   form.ariaBusy = null;
-  setPending(form, false);
 }
-
-// An answer that waits to be sent stays in view, so that a mistake can be seen and undone.
-function setPending(form, isPending) {
-  form.classList.toggle("pending", isPending);
-  for (const fields of all(".fields", form)) fields.inert = isPending;
-}
-
-function holdAnswer(form, body, button) {
-  answers.set(form, { body, button, wasEdited: edited.has(form), timer: setTimeout(sendAnswer, UNDO_MS, form) });
-  edited.add(form);
-  setPending(form, true);
-  one(".undo span", form).textContent = `“${button.textContent}” will be sent in 5 seconds`;
-  one(".undo button", form).focus();
-  checkAnswer(form, body).catch(() => {}); // sending it reports a lost connection
-}
-
-// Shows an invalid answer at once. After the five seconds, its author may have left.
-async function checkAnswer(form, body) {
-  const response = await fetch(form.getAttribute("action"), { method: "POST", body: new URLSearchParams([...body, ["check", "1"]]) });
-  if (response.status !== 400) return;
-  const refused = parse(await response.text()).getElementById(form.id);
-  if (!refused || answers.get(form)?.body !== body) return;
-  takeAnswer(form);
-  showErrors(form, refused);
-}
-
-function takeAnswer(form) {
-  const answer = answers.get(form);
-  clearTimeout(answer.timer);
-  answers.delete(form);
-  return answer;
-}
-
-function sendAnswer(form) {
-  one(".undo span", form).textContent = "Sending…";
-  post(form, takeAnswer(form).body);
-}
-
-const sendAnswers = () => [...answers.keys()].forEach(sendAnswer);
 
 addEventListener("submit", (event) => {
   const form = event.target, fields = new URLSearchParams(new FormData(form, event.submitter));
-  if (form.closest("header")) return;
+  if (form.closest("header, .card")) return; // answers.js sends the cards
   event.preventDefault();
-  if (form.ariaBusy || answers.has(form)) return;
+  if (form.ariaBusy) return;
   one("[type=search]", form)?.blur(); // typing is over, so refreshes may go on
   if (form.method === "get") show(`${form.action}?${new URLSearchParams([...fields].filter(([, value]) => value))}`, { form });
-  else if (one(".undo", form)) holdAnswer(form, fields, event.submitter);
   else post(form, fields);
 });
 
@@ -228,12 +258,7 @@ addEventListener("click", (event) => {
   if (control.matches("[data-dialog], [data-in-place]")) show(control.href);
   else if (control.id === "keep-looking") keepLooking(control);
   else if (control.matches("dialog [data-close]")) dialog.close();
-  else if (control.matches(".undo button") && answers.has(control.form)) {
-    setPending(control.form, false);
-    const { button, wasEdited } = takeAnswer(control.form);
-    if (!wasEdited) edited.delete(control.form);
-    button.focus();
-  } else return;
+  else return;
   event.preventDefault();
 });
 
@@ -254,10 +279,11 @@ addEventListener("keydown", (event) => {
 
 addEventListener("visibilitychange", () => {
   if (!document.hidden) return refreshSoon();
-  sendAnswers();
-  listen(one("#main").dataset.live);
+  if (!one("#signed-out")) listen(one("#main").dataset.live);
 });
-addEventListener("pagehide", sendAnswers);
+for (const name of ["selectionchange", "focusin", "focusout", "input", "close"]) {
+  addEventListener(name, showStatus, { capture: name !== "input" });
+}
 addEventListener("popstate", () => shown !== location.pathname + location.search && show(location.href));
 for (const name of ["pointerdown", "pointerup", "pointercancel", "contextmenu"]) {
   addEventListener(name, ({ target }) => (pressing = name === "pointerdown" && !target.matches("select")));
@@ -265,6 +291,7 @@ for (const name of ["pointerdown", "pointerup", "pointercancel", "contextmenu"])
 
 setInterval(() => document.hidden || isBusy() || ageTimes(), 5000);
 showFlash(...one("#flash").childNodes);
+if (Object.keys(localStorage).some((key) => key.startsWith("answer "))) import(one("#notices").dataset.script);
 listen(one("#main").dataset.live);
 decorate();
 for (const tab of all(".tabs [aria-current]")) tab.parentNode.scrollLeft = tab.offsetLeft - innerWidth / 3;

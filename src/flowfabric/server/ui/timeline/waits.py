@@ -150,8 +150,7 @@ def _edit_in(story: Story, key: JournalKey, shown: Asked, signals: tuple[ResumeS
     checksum = zlib.crc32(proposed)
     for item in story.questions.get(first_key(key), ()):
         if item.attachment is Role.ARGUMENTS and item.key[1] == checksum:
-            with suppress(msgspec.DecodeError):
-                proposed = msgspec.json.decode(value_of(item.source), type=bytes)
+            proposed = value_of(item.source)
     with suppress(ValueError, RecursionError):
         given = without_marks(given, ARGUMENTS)
         if given not in (b"", b"null") and not is_same_json(given, without_marks(proposed, ARGUMENTS)):
