@@ -228,3 +228,22 @@ async def test_defaults_that_were_filled_in_are_no_edit_in_a_fork(ff, start, row
     await run.approve("grant", by="ana", arguments=approval.arguments)
     await run.result()
     assert "Approval Grant it? approved by ana" in await rows(await run.fork("charge"))
+
+
+async def test_an_approval_that_a_replay_reopens_is_not_parallel_to_the_one_before_it(ff, sim, rows):
+    @ff.handler
+    async def order(task: Task, price: str):
+        await task.wait_for_approval("publish", question=f"Publish {price}?")
+        await task.wait_for_approval("pay")
+
+    run = await ff.submit(order, "10 EUR")
+    await rows(run)
+    await run.approve("publish", by="ana")
+    await rows(run)
+    await run.cancel("wrong price")
+    await run.replay(input={"price": "9 EUR"}, keep_journal=True)
+    await rows(run)
+    await run.approve("publish", by="ben")
+    await rows(run)
+    await run.approve("pay", by="cy")
+    assert (await rows(run))[1:] == ["Approval pay approved by cy", "Approval Publish 9 EUR? approved by ben"]

@@ -32,6 +32,7 @@ from flowfabric.server.ui.timeline.spans import (
     spans_of,
 )
 from flowfabric.server.ui.timeline.story import Story
+from flowfabric.server.ui.timeline.waits import is_wait_item
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -255,6 +256,9 @@ class RowBuilder:
             is_concurrent = row.start < end - 1 or (
                 bool(branch) and branch in names and (row.start <= end or bool(group_name(branch)))
             )
+            # One branch waits for one thing at a time, but a wait that a replay reopens keeps its start.
+            if series and not branch and all(_is_own_wait(one, len(path)) for one in series[-1]):
+                is_concurrent = False
             if not (series and is_concurrent) or _stands_alone(row):
                 series.append([])
                 end, names = 0, set()
@@ -294,6 +298,12 @@ def _branch_of(row: Row, depth: int) -> str:
     """Return the name of the branch that a row is or runs in, if that is directly below the parent."""
     path = () if row.node is None else row.node.path
     return path[depth].name if len(path) > depth and path[depth].is_branch else ""
+
+
+def _is_own_wait(row: Row, depth: int) -> bool:
+    """Return whether a row is a wait for a signal or an answer that runs in no branch of its parent."""
+    is_wait = row.node is not None and any(is_wait_item(item) for item in row.node.own)
+    return is_wait and not _branch_of(row, depth)
 
 
 def _stands_alone(row: Row) -> bool:

@@ -22,7 +22,7 @@ from flowfabric.server.ui.timeline.entries import first_key, member_of, value_of
 if TYPE_CHECKING:
     from flowfabric.contracts.signals import ResumeSignal
     from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.server.ui.timeline.calls import Node
+    from flowfabric.server.ui.timeline.calls import Item, Node
     from flowfabric.server.ui.timeline.entries import Asked
     from flowfabric.server.ui.timeline.story import Story
 
@@ -68,18 +68,22 @@ class Wait(msgspec.Struct, kw_only=True):
     """The handler's arguments, if an approver has edited them."""
 
 
+def is_wait_item(item: Item) -> bool:
+    """Return whether an item is the outcome of a wait, or the waitpoint of a wait that has none."""
+    source = item.source
+    return isinstance(source, Waitpoint) or (
+        isinstance(source, JournalRecord) and role_of(source) is Role.WAIT
+    )
+
+
 def read_wait(story: Story, node: Node) -> Wait | None:
     """Return the record of a call, or None if it is not a wait. The call's questions must be loaded."""
     own = node.own
-    rounds = sorted(
-        (
-            (item.call, source)
-            for item in own
-            if isinstance(source := item.source, Waitpoint)
-            or (isinstance(source, JournalRecord) and role_of(source) is Role.WAIT)
-        ),
-        key=lambda pair: pair[0][1],
-    )
+    rounds = [
+        (item.call, item.source)
+        for item in sorted(filter(is_wait_item, own), key=lambda item: item.call[1])
+        if isinstance(item.source, JournalRecord | Waitpoint)
+    ]
     if not rounds:
         return None
     key, end = rounds[-1]
