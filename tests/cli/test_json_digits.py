@@ -102,7 +102,7 @@ def test_edited_arguments_are_sent_and_listed_with_their_digits(shell):
     answer = f'{{"arguments":{{"amounts":{NUMBERS}}}}}'
     shell.out("approve", execution_id, "--payload", answer, "--signal", "pay", "--as", "ada")
     assert NUMBERS in shell.out("approvals")
-    assert shell.out("approvals", "--json").count(NUMBERS) == 2
+    assert shell.out("approvals", "--json").count(NUMBERS) == 3  # the question, the answer, the arguments
 
 
 @pytest.mark.slow
