@@ -44,6 +44,7 @@ VALUES = [
     ("ValueError: the query returned {} rows", 503, 402),
     ("ValueError: got {}.50 instead", 503, 402),
     ("TimeoutError: failed after {} ms", 503, 402),
+    ("LookupError: order {} not found", 503, 402),
     ("KeyError: {}", 503, 402),
     ("TimeoutError: no answer since {}", "2027-01-05T10:00:00Z", "2027-01-06T11:00:00Z"),
     ("OSError: cannot read {}", "a/report.pdf", "b/plan.md"),

@@ -7,7 +7,6 @@ statuses and hosts stay, because errors that differ in them have different cause
 from __future__ import annotations
 
 import re
-from http import HTTPStatus
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
@@ -25,15 +24,16 @@ _VARIABLE: Final = re.compile(r"""[\d@/\\'"]|\w\.\w""")
 _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 _PUNCTUATION: Final = re.compile(r"""(b?['"])?[./:!?]?['"]?""")
 
-# Python 3.13 has renamed four phrases, and a pattern must not depend on the version.
-_PHRASES: Final = {
-    status.value: re.sub(r"\W", ".", status.phrase) for status in HTTPStatus if status >= HTTPStatus.FOUND
-} | {
-    413: "(request.entity|payload|content).too.large",
-    414: "(request.)?uri.too.long",
-    416: "(requested.)?range.not.satisfiable",
-    422: "unprocessable.(entity|content)",
-}
+_PHRASES: Final = (
+    "moved permanently|(?<=302 )found|see other|not modified|(?:temporary|permanent) redirect|bad request"
+    "|unauthorized|payment required|forbidden|(?<=404 )not found|method not allowed|not acceptable"
+    "|proxy authentication|(?<=409 )conflict|(?<=410 )gone|length required|precondition (?:failed|required)"
+    "|(?:request entity|payload|content) too large|unsupported media type|unprocessable|(?<=423 )locked"
+    "|failed dependency|too early|too many requests|(?:request|gateway) time-?out|not implemented"
+    "|bad gateway|service (?:temporarily )?unavailable|insufficient storage|(?:client "
+    "|(?:internal )?server )?error"
+)
+"""The phrases that follow a status. One that may also follow an id counts only after its own number."""
 _END: Final = r"(?![\w%]|[-.,:/]\d)"
 _STATUS_NAME: Final = (
     r"http(?:/[\d.]{1,3})?|(?:http)?status(?:.?code)?|(?:error|response).?code|response"
@@ -41,7 +41,6 @@ _STATUS_NAME: Final = (
 )
 _ANSWERED: Final = "answered|replied|responded|returned|received|got|failed|error|code|error occurred"
 _NO_NOUN: Final = r"(?! (?!(?:after|and|at|during|for|from|in|on|to|when|while|with)\b)\w)"
-_WITH_PHRASE: Final = "|".join(f"{number}:? {phrase}" for number, phrase in _PHRASES.items())
 _STATUSES: Final = (
     # HTTP 503; status_code=503; Error code: 529; <Response [503]>; ClientResponseError: 503
     rf"""(?:\b|(?<=_))(?:{_STATUS_NAME})[\s:='"(\[]{{1,4}}(?:is |was |of )?(?P<kept>[1-5]\d\d){_END}""",
@@ -50,7 +49,7 @@ _STATUSES: Final = (
     # OverloadedError: 529 Overloaded; but not "ValueError: 500 EUR is too much"
     r"^(?:[\w.]{1,200}: )?(?P<kept>[45]\d\d)(?-i::? (?:[A-Z](?![A-Z]{2}\b)|\{))",
     # 503 Service Unavailable; 402 Client Error
-    rf"(?<![\w.-])(?=\d)(?P<kept>{_WITH_PHRASE}|[45]\d\d (?:client |server )?error)\b",
+    rf"(?<![\w.-])(?P<kept>(?:30[1-478]|[45]\d\d):? (?:{_PHRASES}))\b",
 )
 _NAME: Final = r"[a-z\d](?:[\w.-]{0,250}[a-z\d])?"
 _DOMAINS: Final = (
