@@ -30,8 +30,8 @@ _PHRASES: Final = (
     "|proxy authentication|(?<=409 )conflict|(?<=410 )gone|length required|precondition (?:failed|required)"
     "|(?:request entity|payload|content) too large|unsupported media type|unprocessable|(?<=423 )locked"
     "|failed dependency|too early|too many requests|(?:request|gateway) time-?out|not implemented"
-    "|bad gateway|service (?:temporarily )?unavailable|insufficient storage|(?:client "
-    "|(?:internal )?server )?error"
+    "|bad gateway|service (?:temporarily )?unavailable|insufficient storage"
+    "|(?:client |(?:internal )?server )?error"
 )
 """The phrases that follow a status. One that may also follow an id counts only after its own number."""
 _END: Final = r"(?![\w%]|[-.,:/]\d)"
