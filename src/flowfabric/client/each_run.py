@@ -60,6 +60,8 @@ class RunNowRequest(msgspec.Struct, frozen=True, kw_only=True):
     as_of: int
     skip_sleep: bool = False
     reason: str = ""
+    only_ids: tuple[str, ...] | None = None
+    """As in ``StartBulkArgs``."""
 
     def __post_init__(self) -> None:
         refuse_contains(self.filter)
@@ -81,14 +83,19 @@ async def waiting_runs(
     # A state's list is in the order of its queue, in which a run moves, so the state is compared here.
     listed = replace(selection, state=None, open=True, until=until)
     states = {one for one in PublicState if selection.state in (None, one)} - {PublicState.ACTIVE}
+    shown, as_of = (None, request.as_of) if request.only_ids is None else (set(request.only_ids), None)
+
+    def was_asked_about(row: ExecutionSummary) -> bool:
+        if shown is not None:
+            return row.execution_id in shown
+        return selection.state is None or row.changed_at <= request.as_of
+
     while True:
         page = await engine.execute(
-            ListExecutionSummariesArgs(filter=listed, cursor=cursor, limit=PAGE_RUNS, as_of=request.as_of)
+            ListExecutionSummariesArgs(filter=listed, cursor=cursor, limit=PAGE_RUNS, as_of=as_of)
         )
         yield [
-            row
-            for row in reversed(page.executions)
-            if row.public_state in states and (selection.state is None or row.changed_at <= request.as_of)
+            row for row in reversed(page.executions) if row.public_state in states and was_asked_about(row)
         ]
         if (cursor := page.next_cursor) is None:
             return

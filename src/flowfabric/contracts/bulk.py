@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -16,6 +16,12 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiverEffect
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+ShownIds: TypeAlias = Annotated[tuple[ExecutionId, ...], Meta(max_length=PAGE_ROWS_MAX)]
 
 
 class BulkAct(Word):
@@ -103,7 +109,7 @@ class BulkPreview(Value):
     completed_left_out: Amount = 0
     """The number of matching completed runs that a bulk replay would skip. ``count`` excludes them."""
     later_left_out: Amount = 0
-    """The number of runs that have begun to match after ``as_of``. ``count`` excludes them."""
+    """The number of matching runs that ``as_of`` or ``only_ids`` leaves out. ``count`` excludes them."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -117,6 +123,7 @@ class PreviewBulkArgs(Command[BulkPreview]):
     with_ids: bool = False
     skips_completed: bool = False
     """Whether a replay leaves out completed runs if its filter has no state, as in ``StartBulkArgs``."""
+    only_ids: ShownIds | None = None
 
     def validate(self) -> None:
         """Reject ``contains``, and a deletion without a filter."""
@@ -178,6 +185,11 @@ class StartBulkArgs(Command[BulkView]):
     """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
     skips_completed: bool = False
     """Whether a replay leaves out completed runs if its filter has no state, even with ``keep_journal``."""
+    only_ids: ShownIds | None = None
+    """If set, only these runs are affected, as far as they still match, such as those that a preview listed.
+
+    An unfinished run among them is affected even if it has left its state after ``as_of``, and returned.
+    """
 
     def preview(self) -> PreviewBulkArgs:
         """Return the command that counts the runs which this action would affect."""
@@ -186,6 +198,7 @@ class StartBulkArgs(Command[BulkView]):
             act=self.act,
             filter=self.filter,
             as_of=self.as_of,
+            only_ids=self.only_ids,
             skips_completed=skips and self.filter.state is None,
         )
 
@@ -200,7 +213,7 @@ class StartBulkArgs(Command[BulkView]):
             keep_journal = self.act is BulkAct.REPLAY and criteria.state != PublicState.COMPLETED
         if self.preview().skips_completed:
             criteria = replace(criteria, state=PublicState.FAILED)
-        return replace(self, keep_journal=keep_journal, filter=criteria, skips_completed=False)
+        return replace(self, keep_journal=keep_journal, filter=criteria, skips_completed=False, only_ids=None)
 
     def validate(self) -> None:
         """Reject unfit conditions, the options of a replay for other actions, and deleting all."""
@@ -256,6 +269,11 @@ class ListBulksArgs(Command[ListBulksPage]):
 
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=100)] = 20
+
+
+def shown_ids(ids: Sequence[str], *, is_complete: bool = True) -> tuple[str, ...] | None:
+    """Return the ``only_ids`` for the runs that a question has counted, or None if there are too many."""
+    return tuple(ids) if is_complete and len(ids) <= PAGE_ROWS_MAX else None
 
 
 def _require_selective(act: BulkAct, criteria: ExecutionFilter) -> None:

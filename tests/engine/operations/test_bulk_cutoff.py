@@ -4,7 +4,7 @@ import pytest
 
 from flowfabric import contracts as c
 from flowfabric.client.bulk import complete_bulk
-from flowfabric.client.each_run import RunNowRequest, act_on_each, is_paged, run_all_now
+from flowfabric.client.each_run import RunNowRequest, act_on_each, is_paged, run_all_now, waiting_runs
 from flowfabric.contracts import BulkAct, PublicState
 from flowfabric.contracts import ExecutionFilter as Filter
 from flowfabric.stores.memory import MemoryStore
@@ -29,10 +29,15 @@ def ask(bed):
     return bed.clock.now_ms - 1
 
 
-async def cancel(bed, as_of, **conditions):
+async def cancel(bed, as_of, only_ids=None, **conditions):
     """Return the number of cancelled executions, and the number that the preview has left out."""
     request = c.StartBulkArgs(
-        bulk_id=BULK_ID, namespace=NAMESPACE, act=BulkAct.CANCEL, filter=Filter(**conditions), as_of=as_of
+        bulk_id=BULK_ID,
+        namespace=NAMESPACE,
+        act=BulkAct.CANCEL,
+        filter=Filter(**conditions),
+        as_of=as_of,
+        only_ids=only_ids,
     )
     preview = await bed.execute(request.preview())
     result = await (act_on_each if is_paged(request) else complete_bulk)(bed.engine, request)
@@ -111,3 +116,15 @@ async def test_an_execution_that_was_paused_since_stays_paused(bed):
     await bed.execute(c.PauseExecutionArgs(execution_id=late))
     preview = c.PreviewBulkArgs(act=BulkAct.UNPAUSE, filter=Filter(), as_of=as_of, with_ids=True)
     assert (await bed.execute(preview)).execution_ids == (early,)
+
+
+async def test_the_listed_executions_are_taken_although_they_have_left_their_state_and_returned(bed):
+    listed, other = await bed.start(policy=RETRIED), await bed.start(policy=RETRIED)
+    await bed.fail(listed)
+    as_of, ids = ask(bed), (listed.execution_id,)
+    await fail_again(bed, listed.execution_id, "again")
+    await bed.fail(other)
+    wanted = RunNowRequest(filter=Filter(state=PublicState.DELAYED), as_of=as_of, only_ids=ids)
+    assert [row.execution_id async for rows in waiting_runs(bed.engine, wanted) for row in rows] == [*ids]
+    assert await cancel(bed, as_of, ids, state=PublicState.DELAYED) == (1, 1)
+    assert await bed.state(listed.execution_id) is PublicState.CANCELLED

@@ -38,6 +38,12 @@ def calls(ff, provider):
         async with task.reserve(cents=cents, calls=1):
             await task.step("call", int)
 
+    @ff.handler(lane="late")
+    async def poll(task: Task):
+        await task.set_tags({"stage": "charging"})
+        while True:
+            await task.sleep(60)
+
     return calls
 
 
@@ -127,3 +133,16 @@ async def test_a_dialog_for_hung_runs_cancels_none_that_took_their_places(client
     await form.send(client, REASON)
     assert "0 runs cancelled. Left out: 2 runs that began to match" in await read(client, "/ui/")
     assert sorted([await run.state() for run in runs]) == [*["active"] * 2, *["cancelled"] * 2, "waiting"]
+
+
+@pytest.mark.parametrize("query", ["state=delayed", "tag=stage=charging"])
+async def test_a_dialog_takes_the_loops_that_it_has_counted_and_no_others(client, ff, sim, query):
+    await ff.pause_lane("late")
+    early, late = await ff.submit("poll", lane="default"), await ff.submit("poll")
+    await sim.advance(1)
+    form = await open_form(client, f"/ui/cancel?{query}")
+    await ff.resume_lane("late")
+    await sim.advance(3 * 60)
+    await form.send(client, REASON)
+    await sim.settle()
+    assert (await early.state(), await late.state()) == ("cancelled", "delayed")

@@ -29,7 +29,7 @@ def console():
     """The browser reports each failed request, which these tests cause."""
     messages = []
     yield messages
-    expected = ("Failed to load resource", "Content Security Policy")
+    expected = ("Failed to load resource", "Content Security Policy", "EventSource's response")
     assert [message for message in messages if not any(text in message for text in expected)] == []
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from flowfabric.cli.confirmation import counted, is_confirmed
 from flowfabric.cli.exits import OK, REFUSED
 from flowfabric.cli.output import print_note, print_result, printable, progress_line
@@ -12,6 +14,7 @@ from flowfabric.cli.unknown_names import warn_of_unmatched
 from flowfabric.cli.verbs.executions import execute_each, print_refusals, require_ids_or_filter
 from flowfabric.cli.verbs.lists import filter_of, shown_filter
 from flowfabric.client.each_run import Progress, RunNowRequest, run_all_now, waiting_runs
+from flowfabric.contracts.bulk import shown_ids
 from flowfabric.contracts.failing import RunNowArgs
 
 if TYPE_CHECKING:
@@ -53,10 +56,10 @@ async def _count(arguments: Namespace, selection: ExecutionFilter) -> tuple[RunN
         request = RunNowRequest(
             filter=selection.at(now), as_of=now, skip_sleep=arguments.skip_sleep, reason=arguments.reason
         )
-        count = sum([len(rows) async for rows in waiting_runs(engine, request)])
-        if not count:
+        ids = [row.execution_id async for rows in waiting_runs(engine, request) for row in rows]
+        if not ids:
             await warn_of_unmatched(engine, arguments.namespace, selection)
-    return request, count
+    return replace(request, only_ids=shown_ids(ids)), len(ids)
 
 
 async def _act(arguments: Namespace, request: RunNowRequest, count: int) -> Progress:

@@ -83,7 +83,7 @@ class Bulk(Record):
     progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
     revision: int = 0
     full_request: StartBulkArgs | None = None
-    """A replay's request as it was made, if that differs. An earlier release drops it when it takes part."""
+    """The request as it was made, if that differs. An earlier release drops it when it takes part."""
 
     @property
     def identity(self) -> str:

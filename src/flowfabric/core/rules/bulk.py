@@ -53,7 +53,8 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
     bulk = work.read(Bulk, spread_identity(args.bulk_id))
     earlier = args.for_earlier_releases()
     request = StoredBulkRequest(**asdict(earlier))
-    full_request = args if args.act is BulkAct.REPLAY and args != earlier else None
+    differs = args.only_ids is not None or (args.act is BulkAct.REPLAY and args != earlier)
+    full_request = args if differs else None
     if bulk is None:
         bulk = Bulk(
             namespace=args.namespace,

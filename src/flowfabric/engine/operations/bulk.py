@@ -85,10 +85,9 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         candidates = _unless_completed(matches) if args.skips_completed and not criteria.state else matches
         completed += len(matches) - len(candidates)
         selected, skipped = await _select(search, args.act, criteria, candidates)
-        if args.as_of is not None:
-            later += len(selected)
-            selected = _matching_at(args.as_of, selected, args.act, criteria)
-            later -= len(selected)
+        later += len(selected)
+        selected = _asked_about(args, criteria, selected)
+        later -= len(selected)
         ids += [one.execution_id for one in selected]
         times += map(ended_or_created_at, selected)
         children += skipped
@@ -225,9 +224,8 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         matches = await in_replay_order(engine, bulk, matches)
     selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
-    batch = {
-        one.execution_id: one.replay_count for one in _matching_at(until, selected, request.act, criteria)
-    }
+    asked_about = _asked_about(replace(request.preview(), as_of=until), criteria, selected)
+    batch = {execution.execution_id: execution.replay_count for execution in asked_about}
     # A deletion must not pass over an execution in silence because it has ended a moment ago.
     late = [
         BulkRefusal(execution_id=one.execution_id, code=errors.ExecutionNotEligible.code, message=ENDED_LATER)
@@ -249,11 +247,18 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     )
 
 
-def _matching_at(
-    until: int, matches: list[Outline], act: BulkAct, criteria: ExecutionFilter
+def _asked_about(
+    request: PreviewBulkArgs, criteria: ExecutionFilter, matches: list[Outline]
 ) -> list[Outline]:
-    """Leave out the executions that have begun to match after a cut-off time."""
-    if act is BulkAct.DELETE:  # It changes no unfinished execution, and must list each as a refusal.
+    """Leave out the executions that have begun to match after the action was asked about."""
+    until, act = request.as_of, request.act
+    if request.only_ids is not None:
+        shown = set(request.only_ids)
+        matches = [one for one in matches if one.execution_id in shown]
+    if until is None:
+        return matches
+    # A deletion must list each unfinished execution as a refusal.
+    if request.only_ids is not None or act is BulkAct.DELETE:
         return [one for one in matches if ended_or_created_at(one) <= until]
     if act is BulkAct.UNPAUSE:  # A pause is a transition.
         matches = [one for one in matches if one.last_transition_at <= until]

@@ -13,6 +13,7 @@ from flowfabric.contracts.bulk import (
     BulkView,
     DescribeBulkArgs,
     ListBulksArgs,
+    ShownIds,
     StartBulkArgs,
     StopBulkArgs,
 )
@@ -41,8 +42,10 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
     at_once: int | None = None
     reason: Text = ""
     as_of: TimestampMs | None = None
+    only_ids: ShownIds | None = None
+    """If set, only these runs are affected, such as the ``execution_ids`` of a dry run."""
     dry_run: bool = False
-    """Whether to only count the matching executions and return three examples."""
+    """Whether to only count the matching executions, and return their ids and three examples."""
 
 
 @plain_route("POST", "/v1/bulk", "start_bulk", body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
@@ -55,7 +58,7 @@ async def start_bulk(request: ApiRequest) -> Response:
     command = StartBulkArgs(bulk_id=bulk_id, namespace=namespace, **fields)
     if is_dry_run:
         check(as_principal(request.principal, command))
-        preview = command.preview()
+        preview = msgspec.structs.replace(command.preview(), with_ids=True)
         outcome = await request.engine.execute(preview, namespace=namespace)
         return outcome_response(request, await request.masked(preview, outcome))
     response = outcome_response(request, await request.execute(command))

@@ -15,7 +15,9 @@ from flowfabric.contracts.bulk import (
     PreviewBulkArgs,
     StartBulkArgs,
     StopBulkArgs,
+    shown_ids,
 )
+from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.engine.ids import new_uuid4
@@ -29,6 +31,8 @@ from flowfabric.server.ui.replay_choices import CHECKED_MAX, keep_journal_of, wi
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
+SHOWN: Final[dict[str, tuple[str, ...]]] = {"shown": ()}
+"""The form field with the ids of the runs that a dialog has counted."""
 _LEFT_OUT: Final = " Left out: {} that began to match after the dialog had opened."
 _PAST_TENSE: Final = {
     BulkAct.REPLAY: "replayed",
@@ -39,34 +43,34 @@ _PAST_TENSE: Final = {
 }
 
 
-@action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, "at_once": ()})
+@action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, **SHOWN, "at_once": ()})
 async def replay_all(request: PageRequest) -> Dialog:
     """Replay all executions that match the filter in the query string."""
     return await _bulk_dialog(request, BulkAct.REPLAY, "")
 
 
-@action("cancel", "start_bulk", query=(*FILTERS, "as_of"))
+@action("cancel", "start_bulk", query=(*FILTERS, "as_of"), fields=SHOWN)
 async def cancel_all(request: PageRequest) -> Dialog:
     """Cancel all executions that match the filter in the query string."""
     text = f"Children of these runs are cancelled too. {UNDOES_STEPS} You can replay the runs later."
     return await _bulk_dialog(request, BulkAct.CANCEL, text)
 
 
-@action("unpause", "start_bulk", query=(*FILTERS, "as_of"))
+@action("unpause", "start_bulk", query=(*FILTERS, "as_of"), fields=SHOWN)
 async def unpause_all(request: PageRequest) -> Dialog:
     """Unpause the paused executions that match the filter in the query string."""
     text = "Workers may start these runs again. A delay that has not passed still applies."
     return await _bulk_dialog(request, BulkAct.UNPAUSE, text)
 
 
-@action("waive", "waive_execution", query=(*FILTERS, "as_of"))
+@action("waive", "waive_execution", query=(*FILTERS, "as_of"), fields=SHOWN)
 async def waive_all(request: PageRequest) -> Dialog:
     """Waive strictness for the executions that match the filter in the query string."""
     text = "Runs that only strictness holds back continue as with strict=False from now on."
     return await _bulk_dialog(request, BulkAct.WAIVE, f"{text} Other runs are skipped.")
 
 
-@action("delete", "delete_execution", query=(*FILTERS, "as_of"))
+@action("delete", "delete_execution", query=(*FILTERS, "as_of"), fields=SHOWN)
 async def delete_all(request: PageRequest) -> Dialog:
     """Delete all executions that match the filter in the query string. The engine refuses an empty filter."""
     text = "Descendants are deleted too. Unfinished runs, flow members and the children of other runs"
@@ -81,7 +85,15 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     as_of = request.query_number("as_of", request.now)
     conditions = filter_of(request).at(as_of)
     skips_completed = bulk_act is BulkAct.REPLAY
-    counting = PreviewBulkArgs(act=bulk_act, filter=conditions, as_of=as_of, skips_completed=skips_completed)
+    only_ids = sent_ids(request)
+    counting = PreviewBulkArgs(
+        act=bulk_act,
+        filter=conditions,
+        as_of=as_of,
+        only_ids=only_ids,
+        with_ids=True,
+        skips_completed=skips_completed,
+    )
     preview = await request.read(counting)
     namespaces = [request.namespace] if request.namespace else await request.namespaces()
 
@@ -103,6 +115,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             at_once=at_once,
             reason=reason,
             as_of=as_of,
+            only_ids=only_ids,
         )
         later = _LEFT_OUT.format(number(preview.later_left_out, "run")) if preview.later_left_out else ""
         if is_paged(bulk):
@@ -124,6 +137,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             "bulk_act": bulk_act,
             "filters": filter_query(request),
             "preview": preview,
+            "shown_ids": only_ids or shown_ids(preview.execution_ids, is_complete=preview.exact),
             "choices": namespaces,
             "target": request.here(as_of=as_of),
         },
@@ -141,6 +155,12 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     ]
     is_complete = preview.exact and len(ids) == preview.count
     return await with_replay_choices(request, dialog, ids, is_complete=is_complete)
+
+
+def sent_ids(request: PageRequest) -> tuple[str, ...] | None:
+    """Return the ids of the runs that the dialog has counted, or None if its form has not listed them."""
+    text = request.form.get("shown")
+    return None if text is None else tuple(map(parse_any_execution_id, text.split()))
 
 
 def paged_message(summary: str, progress: Progress, ending: str = "") -> FlashMessage:

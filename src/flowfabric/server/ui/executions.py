@@ -67,9 +67,9 @@ def filter_query(request: PageRequest) -> dict[str, Any]:
         if query.get(name, "").lower() in ("false", "0"):
             del query[name]  # It is no condition, so the page must not show it as one.
     for name in ("contains", "since", "until"):
-        if text := query.pop(name, "").strip():
-            query[name] = text  # Pasted text often has a space at its end.
-    return query
+        if name in query:
+            query[name] = query[name].strip()  # Pasted text often has a space at its end.
+    return {name: value for name, value in query.items() if value}
 
 
 def _chips(filters: dict[str, Any]) -> Iterator[tuple[str, str, dict[str, Any]]]:

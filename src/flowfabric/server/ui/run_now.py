@@ -8,11 +8,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from flowfabric.client.each_run import RunNowRequest, run_all_now, waiting_runs
+from flowfabric.contracts.bulk import shown_ids
 from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.reads import ExecutionSummary
 from flowfabric.contracts.runs import ReadRunArgs
-from flowfabric.server.ui.bulk import paged_message
+from flowfabric.server.ui.bulk import SHOWN, paged_message, sent_ids
 from flowfabric.server.ui.executions import FILTERS, filter_of, filter_query
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.request import FlashMessage, PageRequest
@@ -58,11 +59,13 @@ async def run_one_now(request: PageRequest) -> Dialog:
     )
 
 
-@action("run-now", "run_now", query=(*FILTERS, "as_of"), fields=SKIP_SLEEP)
+@action("run-now", "run_now", query=(*FILTERS, "as_of"), fields={**SKIP_SLEEP, **SHOWN})
 async def run_matching_now(request: PageRequest) -> Dialog:
-    """End the delays of the executions that match the filter and existed when the dialog was opened."""
-    wanted = RunNowRequest(filter=filter_of(request), as_of=request.query_number("as_of", request.now))
-    count, paused, examples = await _preview(request, wanted)
+    """End the delays of the executions that already matched the filter when the dialog was opened."""
+    as_of = request.query_number("as_of", request.now)
+    wanted = RunNowRequest(filter=filter_of(request), as_of=as_of, only_ids=sent_ids(request))
+    rows, is_exact = await _preview(request, wanted)
+    count, paused = CappedCount(count=len(rows), exact=is_exact), sum(row.paused for row in rows)
     may_skip_sleep = wanted.filter.kind is not None and not wanted.filter.failing
 
     async def act(reason: str) -> FlashMessage:
@@ -96,22 +99,22 @@ async def run_matching_now(request: PageRequest) -> Dialog:
             "may_skip_sleep": may_skip_sleep,
             "paused": paused,
             "filters": filter_query(request),
-            "examples": examples,
+            "examples": rows[:EXAMPLES],
+            "shown_ids": wanted.only_ids
+            or shown_ids([row.execution_id for row in rows], is_complete=is_exact),
             "count": count,
             "target": request.here(as_of=wanted.as_of),
         },
     )
 
 
-async def _preview(
-    request: PageRequest, wanted: RunNowRequest
-) -> tuple[CappedCount, int, list[ExecutionSummary]]:
-    """Return the number of matching runs, the number of paused ones among them, and some examples."""
-    count, paused, pages, examples = 0, 0, 0, list[ExecutionSummary]()
+async def _preview(request: PageRequest, wanted: RunNowRequest) -> tuple[list[ExecutionSummary], bool]:
+    """Return the first matching runs, and whether there are no others."""
+    found, pages = list[ExecutionSummary](), 0
     async with aclosing(waiting_runs(request, wanted)) as listed:
         async for rows in listed:
             if pages == PAGES_COUNTED:
-                return CappedCount(count=count, exact=False), paused, examples
-            count, pages, examples = count + len(rows), pages + 1, [*examples, *rows][:EXAMPLES]
-            paused += sum(row.paused for row in rows)
-    return CappedCount(count=count), paused, examples
+                return found, False
+            found += rows
+            pages += 1
+    return found, True
