@@ -1,22 +1,35 @@
 """Hiding the password fields of inputs from callers who may only read or submit.
 
 A password field is one that a handler's declaration marks as such, as Pydantic does for ``SecretStr``.
+Arguments that a Celery task's sender has hidden are treated alike, also in the note with its next message.
 """
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.bulk import BulkPreview
 from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.notes import NotesDocument
 from flowfabric.contracts.questions import QuestionsPage
-from flowfabric.contracts.reads import ExecutionContext, GetExecutionNamespaceArgs, ListExecutionsResult
+from flowfabric.contracts.reads import (
+    DescribeExecutionArgs,
+    ExecutionContext,
+    GetExecutionNamespaceArgs,
+    ListExecutionsResult,
+)
+from flowfabric.contracts.replies import ReadNoteArgs
 from flowfabric.contracts.runs import RunView
+from flowfabric.core.payloads.celery_messages import ID_TAG, NOTE, shown_notes
 from flowfabric.engine.value_masks import ValueMasks
+from flowfabric.util.redaction import MASK
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from flowfabric.contracts.base import Command
     from flowfabric.engine.engine import Engine
 
@@ -49,5 +62,16 @@ async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> 
                 preview = await masks.input_text(row.input_preview, row.namespace, row.execution_kind)
                 rows[index] = replace(row, input_preview=preview)
         found = replace(found, **{field: tuple(rows)})
+    elif isinstance(outcome, NotesDocument) and NOTE.encode() in outcome.document:
+        notes = shown_notes(outcome.document, await _tags_of(engine, command))
+        found = replace(found, document=notes or b"{}")
+    elif isinstance(command, ReadNoteArgs) and command.name == NOTE and found.payload:
+        is_task = ID_TAG in await _tags_of(engine, command)
+        found = replace(found, payload=json.dumps(MASK).encode() if is_task else found.payload)
     hidden: R = found
     return hidden
+
+
+async def _tags_of(engine: Engine, command: Any) -> Mapping[str, str]:
+    snapshot = await engine.execute(DescribeExecutionArgs(execution_id=command.execution_id))
+    return {} if snapshot is None else snapshot.tags

@@ -49,6 +49,8 @@ def define_charge(app, ff, did):
         did.append((args, kwargs, self.request.argsrepr, self.request.kwargsrepr))
         if kwargs.get("to") == "later" and not self.request.retries:
             self.retry(countdown=0, throw=False)
+        if kwargs.get("to") == "never":
+            self.retry(countdown=3_600, kwargs={}, max_retries=1)
         if kwargs.get("to") == "XXX":
             raise ValueError("unknown currency")
 
@@ -256,3 +258,21 @@ def test_a_tasks_id_finds_its_run_but_not_its_report(ff, charge, shell):
         for one in (result, named):
             found = client.get("/ui/search", params={"q": one.id})
             assert found.url.path.endswith(run_of(ff, one).execution_id[-36:])
+
+
+def test_a_reader_gets_no_hidden_argument_from_a_retrys_note_or_a_nested_signature(ff, charge):
+    retried = run_of(ff, charge.apply_async(**{**HIDDEN, "kwargs": {"to": "never"}}))
+    nested = run_of(ff, charge.delay(charge.s(SECRET).set(argsrepr="(hidden)")))
+    with ff.worker():
+        block_until(lambda: retried.view().notes_version and nested.state() == "completed")
+    addresses = [
+        f"/v1/runs/{retried.execution_id}/notes/celery",
+        f"/v1/runs/{nested.execution_id}",
+        "/ui/executions",
+        "/ui/export?format=jsonl",
+    ]
+    for role, shown in (("admin", [True, True, False, True]), ("read", [False] * 4)):
+        with served(ff, role) as client:
+            assert [SECRET in client.get(address).raise_for_status().text for address in addresses] == shown
+            notes = client.post("/v1/commands/read_notes", json={"execution_id": retried.execution_id})
+            assert (len(notes.raise_for_status().text) > 100) == (role == "admin")

@@ -333,6 +333,10 @@ def _sender_texts(message: StoredMessage, body: list[Any] | None) -> dict[str, s
         text = message.properties.get(name, message.headers.get(name))
         if body is None or name in message.properties:
             texts[part] = MASK if text is None else str(text)
+        elif 'argsrepr"' in json.dumps(body[index]):
+            texts[part] = (
+                MASK  # It has a signature with hidden arguments, as the task that polls a chord does.
+            )
         elif text is not None and not _shows(str(text), body[index]):
             texts[part] = str(text)
     return texts
