@@ -26,6 +26,12 @@ STATUSES = [
     "ModelHTTPError: status_code: {}, model_name: small, body: None",
     "RetryError: too many {} error responses",
     "HTTPException: {}: no",
+    "RuntimeError: Request failed: {}",
+    "RuntimeError: charge failed: {} {{'id': 7}}",
+    "RuntimeError: the bank returned {} response",
+    "RuntimeError: received {} from the bank",
+    "RuntimeError: {{'code': {}}}",
+    "ProviderError: {}",
 ]
 HOSTS = [
     "TimeoutError: {} timed out",
@@ -45,6 +51,12 @@ VALUES = [
     ("ValueError: got {}.50 instead", 503, 402),
     ("TimeoutError: failed after {} ms", 503, 402),
     ("LookupError: order {} not found", 503, 402),
+    ("ValueError: quantity must be at most 100, got {}", 503, 402),
+    ("ValueError: expected 1000, received {}", 503, 402),
+    ("ValueError: could not resolve 'SKU-{}'", 7, 8),
+    ("OSError: lost connection to device-{}", 7, 8),
+    ("OSError: cannot lock order:{}", 1_007, 1_008),
+    ("OSError: no answer from http://127.0.0.1:{}/status", 50_001, 50_002),
     ("KeyError: {}", 503, 402),
     ("TimeoutError: no answer since {}", "2027-01-05T10:00:00Z", "2027-01-06T11:00:00Z"),
     ("OSError: cannot read {}", "a/report.pdf", "b/plan.md"),
@@ -68,6 +80,13 @@ def test_statuses_stay(error):
 def test_hosts_stay(error):
     for host in ("bank.example", "api-2.sms.co.uk", "10.0.0.7", "db.default.svc.cluster.local"):
         assert host in pattern_of(error.format(host))
+
+
+@pytest.mark.parametrize(
+    "error", ["{}:8080 timed out", "Can't connect to MySQL server on '{}'", "http://{}/a"]
+)
+def test_a_host_without_a_domain_stays_if_its_place_shows_it(error):
+    assert "db1" in pattern_of(error.format("db1"))
 
 
 @pytest.mark.parametrize(("error", "one", "other"), VALUES)

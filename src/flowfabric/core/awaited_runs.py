@@ -7,10 +7,13 @@ That quotation is used instead of the other run's record, which may have been re
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.ids import parse_execution_id
 from flowfabric.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _RUN_ENDED: Final = re.compile(
     r"(?:flowfabric\.errors\.)?Run(?P<outcome>Failed|Cancelled|Expired|Skipped): [^()]*"
@@ -48,3 +51,11 @@ def awaited_ends(reason: str) -> list[AwaitedEnd]:
         reason = _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[0][1], escape[0][1]), quoted)
         ends.append(AwaitedEnd(execution_id, _VERBS[match["outcome"]], reason))
     return ends
+
+
+def with_first_cause(reason: str, words: Callable[[str], str] = str) -> str:
+    """Return the end that a reason quotes last, or a reason that quotes none. ``words`` rewords its cause."""
+    if not (ends := awaited_ends(reason)):
+        return reason
+    end = ends[-1]
+    return f"an awaited run {end.verb}" + (f": {words(end.reason)}" if end.reason else "")

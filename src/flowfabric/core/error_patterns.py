@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 ELLIPSIS: Final = "…"
 CHARS_COMPARED: Final = 300
+CHARS_LABELLED: Final = 400
 CHARS_SEARCHED: Final = 4_000
 
 _WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
@@ -39,13 +40,16 @@ _STATUS_NAME: Final = (
     r"http(?:/[\d.]{1,3})?|(?:http)?status(?:.?code)?|(?:error|response).?code|response"
     r"|(?:http ?|api|\w{0,20}(?:status|response|server|client))(?:error|exception)"
 )
-_ANSWERED: Final = "answered|replied|responded|returned|received|got|failed|error|code|error occurred"
-_NO_NOUN: Final = r"(?! (?!(?:after|and|at|during|for|from|in|on|to|when|while|with)\b)\w)"
+_ANSWERED: Final = (
+    r"\b(?:answered|replied|responded|returned|failed|code|error occurred)(?: with)?(?: an?)?"
+    r"|\b(?:got|received)(?: an?|(?= \d{3} (?:from|response|status)))|(?<!key)(?<!value)(?<!index)error"
+)
+_NO_NOUN: Final = r"(?! (?!(?:after|and|at|during|for|from|in|on|response|status|to|when|while|with)\b)\w)"
 _STATUSES: Final = (
     # HTTP 503; status_code=503; Error code: 529; <Response [503]>; ClientResponseError: 503
     rf"""(?:\b|(?<=_))(?:{_STATUS_NAME})[\s:='"(\[]{{1,4}}(?:is |was |of )?(?P<kept>[1-5]\d\d){_END}""",
-    # answered 503; error 502 from the gateway; but not "returned 500 rows"
-    rf"\b(?:{_ANSWERED})(?: with)?(?: an?)? \(?(?P<kept>[45]\d\d){_END}{_NO_NOUN}",
+    # answered 503; Request failed: 502; but not "returned 500 rows" or "expected 100, got 450"
+    rf"""(?:{_ANSWERED})[\s:='"(]{{1,4}}(?P<kept>[45]\d\d){_END}{_NO_NOUN}""",
     # OverloadedError: 529 Overloaded; but not "ValueError: 500 EUR is too much"
     r"^(?:[\w.]{1,200}: )?(?P<kept>[45]\d\d)(?-i::? (?:[A-Z](?![A-Z]{2}\b)|\{))",
     # 503 Service Unavailable; 402 Client Error
@@ -54,15 +58,17 @@ _STATUSES: Final = (
 _NAME: Final = r"[a-z\d](?:[\w.-]{0,250}[a-z\d])?"
 _DOMAINS: Final = (
     "ai|app|biz|cloud|co|com|consul|corp|dev|edu|eu|example|gov|info|internal|invalid|io|lan|local|localhost"
-    "|net|org|svc|test|at|au|be|br|ca|ch|cn|cz|de|dk|es|fi|fr|ie|in|it|jp|kr|mx|nl|no|nz|ru|se|sg|uk|us|za"
+    "|net|online|org|shop|site|store|svc|tech|test|xyz|at|au|be|br|ca|ch|cn|cz|de|dk|es|fi|fr|ie|in|it|jp|kr"
+    "|me|mx|nl|no|nz|pl|pt|ru|se|sg|tr|tv|ua|uk|us|za"
 )
 """The endings that show a name without any context to be a host's, and not that of a file or a person."""
-_HOST_WORD: Final = "host(?: ?name)?|server at|resolve|connect(?:ing|ion)? to"
+_HOST_WORD: Final = "host(?: ?name)?|server (?:at|on)"
 _NO_USER: Final = r"""(?![^\s/'"]{0,250}@)"""
 _HOSTS: Final = (
-    rf"\b(?P<kept>https?://(?:{_NAME}|\[[\da-f:]+\])(?::\d{{1,5}})?){_NO_USER}",
+    rf"\b(?P<kept>https?://(?:{_NAME}|\[[\da-f:]+\])){_NO_USER}",
     rf"""://(?:[^\s/'"]{{0,250}}@)?(?P<kept>{_NAME}){_NO_USER}""",
     rf"""\b(?:{_HOST_WORD})[\s:='"]{{1,4}}(?P<kept>{_NAME}){_NO_USER}""",
+    rf"(?<![\w.@/\\:-])(?=[a-z])(?P<kept>{_NAME}):(?:80|443|\d{{4,5}})\b{_NO_USER}",
     rf"(?<![\w.@/\\-])(?P<kept>{_NAME}\.(?:{_DOMAINS})|\d{{1,3}}(?:\.\d{{1,3}}){{3}})(?![\w@-]|\.\w)",
 )
 _KEPT: Final = [re.compile(one, re.IGNORECASE) for one in (*_STATUSES, *_HOSTS)]
@@ -100,8 +106,9 @@ def common_text(errors: Iterable[str]) -> str:
     >>> common_text(f"no 'name' in order {one} at https://a.example/{one}" for one in (7, 12))
     "no 'name' in order … at https://a.example…"
     """
-    first, *others = sorted(set(errors))
-    first = mask(first)  # The result has no word that this one lacks.
+    whole, *others = sorted(set(errors))
+    first = mask(whole, 0, CHARS_LABELLED)  # The result has no word that this one lacks.
+    others = [other[:CHARS_LABELLED] for other in others]
     columns = zip(*map(_WORD.findall, (first, *others)), strict=False)
 
     def common(_: re.Match[str]) -> str:
@@ -111,7 +118,7 @@ def common_text(errors: Iterable[str]) -> str:
         shown = pattern_of(min(words, default=ELLIPSIS))  # The addresses of one host still show it.
         return shown if shown == ELLIPSIS or all(pattern_of(one) == shown for one in words) else ELLIPSIS
 
-    return _WORD.sub(common, first)
+    return _WORD.sub(common, first) + (ELLIPSIS if len(whole) > CHARS_LABELLED else "")
 
 
 def _is_variable(word: str) -> bool:

@@ -10,6 +10,7 @@ from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
+from flowfabric.core.awaited_runs import with_first_cause
 from flowfabric.core.error_patterns import ELLIPSIS, pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
@@ -79,8 +80,8 @@ def _waits_for_quota(execution: Execution, policy_id: str) -> bool:
 
 
 def _has_reason(execution: Execution, text: str) -> bool:
-    errors = (call.error for call in execution.failing)
-    return any(_contains(reason, text) for reason in (reason_of(execution), *errors))
+    reasons = {reason_of(execution), *(call.error for call in execution.failing)}
+    return any(_contains(reason, text) for reason in reasons.union(map(with_first_cause, reasons)))
 
 
 def _group_of(execution: Execution, criteria: ExecutionFilter) -> str:
@@ -229,7 +230,7 @@ def reason_id_of(execution: Execution) -> str:
 
 def group_id(kind: str, outcome: str, step: str, error: str) -> str:
     """Return the id of the group of an error. ``outcome`` is that of a failed execution, or ``FAILING``."""
-    return digest(kind, outcome, pattern_of(step), pattern_of(error))
+    return digest(kind, outcome, pattern_of(step), pattern_of(with_first_cause(error)))
 
 
 def text_prefix(data: bytes, size: int) -> str:

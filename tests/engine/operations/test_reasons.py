@@ -6,6 +6,7 @@ from flowfabric import contracts as c
 from flowfabric.core import filters
 from flowfabric.core.error_patterns import coarse_pattern_of
 from flowfabric.engine.operations import reasons
+from flowfabric.errors import RunFailed
 from flowfabric.stores.memory import MemoryStore
 from tests.kit.harness import Bed
 
@@ -66,3 +67,26 @@ async def test_the_group_of_an_earlier_release_claims_no_status(groups_after, mo
         earlier.setattr(filters, "pattern_of", coarse_pattern_of)
         await groups_after(*(f"HTTP {status}" for status in [503, 402, *[503] * 5]))
     assert await groups_after("HTTP 503") == [(7, "HTTP …"), (1, "HTTP 503")]
+
+
+async def test_a_handler_whose_errors_name_many_hosts_hides_no_other(bed, monkeypatch):
+    monkeypatch.setattr(reasons, "REASONS_MAX", 2)
+    monkeypatch.setattr(reasons, "EXAMINED_PER_CALL", 5)
+    for kind, error in [*[("charge", "declined")] * 2, *(("hook", f"{n}.example is down") for n in range(6))]:
+        bed.clock.now_ms += 1
+        await bed.fail(await bed.start(execution_kind=kind), failure_reason=error)
+    groups = await bed.execute(c.ListFailureReasonsArgs())
+    assert [(one.kind, one.count, one.exact) for one in groups] == [
+        ("charge", 2, True),
+        *[("hook", 1, False)] * 3,
+    ]
+
+
+async def test_parents_are_grouped_and_found_by_their_childrens_errors(groups_after, bed):
+    child = "{fp:86}:0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"
+    errors = (RunFailed(execution_id=child, reason=one) for one in ("no item 1", "no item 2", "declined"))
+    groups = await groups_after(*(f"RunFailed: {error}" for error in errors))
+    assert groups == [(2, "an awaited run failed: no item …"), (1, "an awaited run failed: declined")]
+    assert (
+        await bed.execute(c.CountExecutionsArgs(filter=c.ExecutionFilter(reason=groups[0][1])))
+    ).count == 2

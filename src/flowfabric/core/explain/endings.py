@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.explaining import WaitingReason
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.awaited_runs import awaited_ends
+from flowfabric.core.awaited_runs import awaited_ends, with_first_cause
 from flowfabric.core.explain.facts import Facts, Reason, ending, listing
 from flowfabric.core.journal.left_steps import LEFT_STEPS_MAX
 from flowfabric.core.rules.replays import replay_cap
@@ -59,12 +59,9 @@ def awaited_words(reason: str, name: Callable[[str], str] | None = None) -> str:
 
     ``name`` names a run by its id. Without it, only the first cause is given.
     """
-    if not (ends := awaited_ends(reason)):
-        return reason
-    if name is None:
-        words = f"an awaited run {ends[-1].verb}"
-    else:
-        words = " because ".join(f"{name(end.execution_id)} {end.verb}" for end in ends)
+    if name is None or not (ends := awaited_ends(reason)):
+        return with_first_cause(reason, reason_words)
+    words = " because ".join(f"{name(end.execution_id)} {end.verb}" for end in ends)
     return f"{words}: {reason_words(ends[-1].reason)}" if ends[-1].reason else words
 
 

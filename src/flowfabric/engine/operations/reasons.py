@@ -7,13 +7,14 @@ pattern by which they were grouped.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.counts import FailureReason, ListFailureReasonsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.core import filters, indexes
+from flowfabric.core.awaited_runs import with_first_cause
 from flowfabric.core.error_patterns import CHARS_COMPARED, coarse_pattern_of, common_text, pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.outlines import FIELDS_OF_CONDITION
@@ -34,12 +35,16 @@ if TYPE_CHECKING:
 REASONS_MAX: Final = 100
 """The maximum number of distinct failure reasons that are read from the index of reasons.
 
-If there are more, only the most recent failed executions are loaded and grouped by reason.
+If there are more, only the most recent failed executions of each kind are loaded and grouped by reason.
 """
 COMPARED_MAX: Final = 1_000
 """The number of errors that one call compares for its labels, beyond the examples."""
 EXAMPLES: Final = 4
 _FAILED_FIELDS: Final = f"completed_at {FIELDS_OF_CONDITION['state']} {FIELDS_OF_CONDITION['reason_id']}"
+
+
+_Group: TypeAlias = tuple[list[Row], bool]
+"""The end times and ids of some executions, latest first, and whether there are no others."""
 
 
 class _Label(NamedTuple):
@@ -103,38 +108,59 @@ async def _failed_reasons(search: Search, criteria: ExecutionFilter, limit: int)
     return reasons
 
 
-async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list[tuple[list[Row], bool]]:
-    """Group the failed executions by failure reason.
-
-    Returns:
-        One pair per reason. Its first item is a list of (end time, execution id) rows, latest first. Its
-        second item is whether that list is complete.
-    """
-    store, groups = search.engine.store, list[tuple[list[Row], bool]]()
-    scopes = [
-        scope
-        for index, prefix in search.everywhere(indexes.REASONS, "")
-        for scope in await store.index_scopes(index, prefix, limit=REASONS_MAX + 1)
-    ]
-    if len(scopes) <= REASONS_MAX and await search.is_indexed():
-        since = None if criteria.since is None else int(criteria.since)
-        end = None if criteria.until is None else (int(criteria.until), "")
-        for scope in scopes:
-            rows = await store.read_index(
-                indexes.REASONS, scope, after=end, upto=since, limit=COUNT_MAX + 1, descending=True
-            )
-            if rows:
-                groups.append((rows[:COUNT_MAX], len(rows) <= COUNT_MAX))
-        return groups
+async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list[_Group]:
+    """Group the failed executions by failure reason."""
+    if await search.is_indexed():
+        if (groups := await _read_scopes(search, indexes.REASONS, criteria, COUNT_MAX)) is not None:
+            return groups
+        if (kinds := await _read_scopes(search, indexes.FAILED, criteria, EXAMINED_PER_CALL)) is not None:
+            # The kinds share the limit, so that one whose errors name many hosts hides no other.
+            groups, room = [], EXAMINED_PER_CALL
+            for left, (rows, exact) in zip(
+                range(len(kinds), 0, -1), sorted(kinds, key=lambda kind: len(kind[0])), strict=True
+            ):
+                taken = rows[: room // left]
+                room -= len(taken)
+                failed = await load_outlines(search.engine, members(taken), search.namespace, _FAILED_FIELDS)
+                groups += _grouped(failed.values(), exact=exact and len(taken) == len(rows))
+            return groups
+    groups = []
     for state in FAILED_STATES:
         scan = await search.scan(replace(criteria, state=state), None, EXAMINED_PER_CALL)
-        by_reason: dict[tuple[str, str], list[Row]] = defaultdict(list)
-        for execution in await scan.outlines(_FAILED_FIELDS):
-            by_reason[execution.namespace, filters.reason_id_of(execution)].append(
-                (execution.completed_at or 0, execution.execution_id)
-            )
-        groups += [(rows, scan.next_cursor is None) for rows in by_reason.values()]
+        groups += _grouped(await scan.outlines(_FAILED_FIELDS), exact=scan.next_cursor is None)
     return groups
+
+
+async def _read_scopes(
+    search: Search, index: str, criteria: ExecutionFilter, limit: int
+) -> list[_Group] | None:
+    """Return the latest rows of each scope of an index in the filter's period, or None for too many."""
+    store, groups = search.engine.store, list[_Group]()
+    scopes = [
+        scope
+        for _, prefix in search.everywhere(index, "")
+        for scope in await store.index_scopes(index, prefix, limit=REASONS_MAX + 1)
+    ]
+    if len(scopes) > REASONS_MAX:
+        return None
+    since = None if criteria.since is None else int(criteria.since)
+    end = None if criteria.until is None else (int(criteria.until), "")
+    for scope in scopes:
+        if rows := await store.read_index(
+            index, scope, after=end, upto=since, limit=limit + 1, descending=True
+        ):
+            groups.append((rows[:limit], len(rows) <= limit))
+    return groups
+
+
+def _grouped(executions: Iterable[Outline], *, exact: bool) -> list[_Group]:
+    by_reason: dict[tuple[str, str], list[Row]] = defaultdict(list)
+    for one in executions:
+        if one.outcome in filters.FAILURES:
+            by_reason[one.namespace, filters.reason_id_of(one)].append(
+                (one.completed_at or 0, one.execution_id)
+            )
+    return [(sorted(rows, reverse=True), exact) for rows in by_reason.values()]
 
 
 async def _failing_reasons(search: Search, criteria: ExecutionFilter, limit: int) -> list[FailureReason]:
@@ -181,13 +207,14 @@ def _failure_of(execution: Outline) -> _Label:
 
 def _common_label(errors: Iterable[_Label]) -> _Label:
     steps, texts = zip(*errors, strict=True)
-    return _shortened(common_text(steps), common_text(texts))
+    return _shortened(common_text(steps), common_text(map(with_first_cause, texts)))
 
 
 def _pattern_label(error: _Label, reason_id: str, kind: str, outcome: str) -> _Label:
     """Return the pattern that all errors of a group have. An earlier release may have formed the group."""
-    pattern = pattern_of if reason_id == filters.group_id(kind, outcome, *error) else coarse_pattern_of
-    return _shortened(pattern(mask(error.step)), pattern(mask(error.text)))
+    if reason_id != filters.group_id(kind, outcome, *error):
+        return _shortened(coarse_pattern_of(mask(error.step)), coarse_pattern_of(mask(error.text)))
+    return _shortened(pattern_of(mask(error.step)), pattern_of(mask(with_first_cause(error.text))))
 
 
 def _shortened(step: str, text: str) -> _Label:

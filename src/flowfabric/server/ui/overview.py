@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.bulk import BulkState, ListBulksArgs
-from flowfabric.contracts.counts import CappedCount, CountStatesArgs, ListFailureReasonsArgs
+from flowfabric.contracts.counts import CountStatesArgs, ListFailureReasonsArgs
 from flowfabric.contracts.filters import ExecutionFilter, parse_since
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.questions import ListQuestionsArgs
@@ -18,7 +18,7 @@ from flowfabric.server.ui.charts import MINUTE_MS, Chart, bars_of, outcome_panel
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, workers_and_causes
 from flowfabric.server.ui.request import PageRequest
-from flowfabric.server.ui.routing import RECENT, Context, page
+from flowfabric.server.ui.routing import RECENT, Context, count_failures, page
 from flowfabric.server.ui.waiting_lanes import lane_notices
 
 BARS_MAX: Final = 100
@@ -42,10 +42,10 @@ async def overview(request: PageRequest) -> Context:
         request.read(FAILING),
         request.read(CountStatesArgs(filter=completions, by_lane=False)),
         lane_notices(request),
-        _count_failures(request),
+        count_failures(request, None),
     )
-    in_all = total(failures.values())
-    has_older_failures = not in_all.exact or in_all.count > total(reasons).count
+    in_all, failed = total(failures.values()), await count_failures(request, since) if failures else {}
+    has_older_failures = not in_all.exact or in_all.count > total(failed.values()).count
     bulks = (await request.read(ListBulksArgs(limit=5))).bulks
     bars, interval_ms = bars_of(series, minutes, series.points), minutes * MINUTE_MS
     # The chart also has failures that were replayed since, so its total would contradict the heading.
@@ -61,6 +61,7 @@ async def overview(request: PageRequest) -> Context:
         "has_more_reasons": len(reasons) == ListFailureReasonsArgs().limit,
         "since": since,
         "reasons": reasons,
+        "failed": failed,
         "failing": failing[:FAILING_SHOWN],
         "failing_count": replace(total(failing), exact=total(failing).exact and len(failing) < FAILING.limit),
         "all_failures": failures if has_older_failures else {},
@@ -72,13 +73,3 @@ async def overview(request: PageRequest) -> Context:
         "bulks": [bulk for bulk in bulks if bulk.state is BulkState.RUNNING or bulk.started_at >= since_ms],
         "live": {"tallies": 1},
     }
-
-
-async def _count_failures(request: PageRequest) -> dict[str, CappedCount]:
-    """Count the failed and the expired runs of any age. The counts come from indexes, and are capped."""
-    counts = {}
-    for state in (PublicState.FAILED, PublicState.EXPIRED):
-        counted = await request.read(CountStatesArgs(filter=ExecutionFilter(state=state), by_lane=False))
-        if counted.states[state].count:
-            counts[str(state)] = counted.states[state]
-    return counts

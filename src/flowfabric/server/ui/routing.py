@@ -11,8 +11,10 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
+from flowfabric.contracts.counts import CappedCount, CountStatesArgs
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.questions import ListQuestionsArgs
+from flowfabric.contracts.states import PublicState
 from flowfabric.server.problems import Refused
 from flowfabric.server.routes.live import live_response
 from flowfabric.server.routing import BODY_BYTES, DATA_BODY_BYTES, Route, route_roles, text
@@ -193,10 +195,20 @@ def describe_error(request: PageRequest, error: Exception) -> tuple[int, str]:
     return problem.status, problem.body.get("message", fallback)
 
 
+async def count_failures(request: PageRequest, since: str | None) -> dict[str, CappedCount]:
+    """Count the failed and the expired runs from their indexes. A state without runs is left out."""
+    counts = {}
+    for state in (PublicState.FAILED, PublicState.EXPIRED):
+        counting = CountStatesArgs(filter=ExecutionFilter(state=state, since=since), by_lane=False)
+        if (count := (await request.read(counting)).states[state]).count:
+            counts[str(state)] = count
+    return counts
+
+
 async def _navigation(request: PageRequest) -> Context:
     badges = {}
     if request.may("list_failure_reasons"):
-        badges["Overview"] = total(await request.read(ListFailureReasonsArgs(since=RECENT)))
+        badges["Overview"] = total((await count_failures(request, RECENT)).values())
     if request.may("list_questions"):
         inbox = await request.read(ListQuestionsArgs())
         badges["Inbox"] = CappedCount(count=len(inbox.questions), exact=inbox.next_cursor is None)
