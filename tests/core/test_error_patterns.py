@@ -57,6 +57,7 @@ VALUES = [
     ("OSError: lost connection to device-{}", 7, 8),
     ("OSError: cannot lock order:{}", 1_007, 1_008),
     ("OSError: no answer from http://127.0.0.1:{}/status", 50_001, 50_002),
+    ("ValueError: cannot host {} guests", 7, 8),
     ("KeyError: {}", 503, 402),
     ("TimeoutError: no answer since {}", "2027-01-05T10:00:00Z", "2027-01-06T11:00:00Z"),
     ("OSError: cannot read {}", "a/report.pdf", "b/plan.md"),

@@ -88,7 +88,7 @@ async def waiting_runs(
     def was_asked_about(row: ExecutionSummary) -> bool:
         if shown is not None:
             return row.execution_id in shown
-        return selection.state is None or row.changed_at <= request.as_of
+        return selection.state is None or (row.changed_at or 0) <= request.as_of
 
     while True:
         page = await engine.execute(

@@ -37,19 +37,19 @@ _PHRASES: Final = (
 """The phrases that follow a status. One that may also follow an id counts only after its own number."""
 _END: Final = r"(?![\w%]|[-.,:/]\d)"
 _STATUS_NAME: Final = (
-    r"http(?:/[\d.]{1,3})?|(?:http)?status(?:.?code)?|(?:error|response).?code|response"
+    r"http(?:/[\d.]{1,3})?|(?:http)?status(?:.?code)?|(?:error|response).?code"
     r"|(?:http ?|api|\w{0,20}(?:status|response|server|client))(?:error|exception)"
 )
 _ANSWERED: Final = (
-    r"\b(?:answered|replied|responded|returned|failed|code|error occurred)(?: with)?(?: an?)?"
+    r"\b(?:answered|replied|responded|response|returned|failed|code|error occurred)(?: with)?(?: an?)?"
     r"|\b(?:got|received)(?: an?|(?= \d{3} (?:from|response|status)))|(?<!key)(?<!value)(?<!index)error"
 )
 _NO_NOUN: Final = r"(?! (?!(?:after|and|at|during|for|from|in|on|response|status|to|when|while|with)\b)\w)"
 _STATUSES: Final = (
-    # HTTP 503; status_code=503; Error code: 529; <Response [503]>; ClientResponseError: 503
+    # HTTP 503; status_code=503; Error code: 529; ClientResponseError: 503
     rf"""(?:\b|(?<=_))(?:{_STATUS_NAME})[\s:='"(\[]{{1,4}}(?:is |was |of )?(?P<kept>[1-5]\d\d){_END}""",
-    # answered 503; Request failed: 502; but not "returned 500 rows" or "expected 100, got 450"
-    rf"""(?:{_ANSWERED})[\s:='"(]{{1,4}}(?P<kept>[45]\d\d){_END}{_NO_NOUN}""",
+    # answered 503; failed: 502; <Response [503]>; but not "returned 500 rows" or "expected 100, got 450"
+    rf"""(?:{_ANSWERED})[\s:='"(\[]{{1,4}}(?P<kept>[45]\d\d){_END}{_NO_NOUN}""",
     # OverloadedError: 529 Overloaded; but not "ValueError: 500 EUR is too much"
     r"^(?:[\w.]{1,200}: )?(?P<kept>[45]\d\d)(?-i::? (?:[A-Z](?![A-Z]{2}\b)|\{))",
     # 503 Service Unavailable; 402 Client Error
@@ -67,7 +67,7 @@ _NO_USER: Final = r"""(?![^\s/'"]{0,250}@)"""
 _HOSTS: Final = (
     rf"\b(?P<kept>https?://(?:{_NAME}|\[[\da-f:]+\])){_NO_USER}",
     rf"""://(?:[^\s/'"]{{0,250}}@)?(?P<kept>{_NAME}){_NO_USER}""",
-    rf"""\b(?:{_HOST_WORD})[\s:='"]{{1,4}}(?P<kept>{_NAME}){_NO_USER}""",
+    rf"""\b(?:{_HOST_WORD})[\s:='"]{{1,4}}(?=\d*[a-z.])(?P<kept>{_NAME}){_NO_USER}""",
     rf"(?<![\w.@/\\:-])(?=[a-z])(?P<kept>{_NAME}):(?:80|443|\d{{4,5}})\b{_NO_USER}",
     rf"(?<![\w.@/\\-])(?P<kept>{_NAME}\.(?:{_DOMAINS})|\d{{1,3}}(?:\.\d{{1,3}}){{3}})(?![\w@-]|\.\w)",
 )
