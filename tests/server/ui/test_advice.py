@@ -92,6 +92,7 @@ async def test_a_paused_run_has_a_button_that_unpauses_it(client, ff, sim, kind)
     page = await read(client, address_of(run))
     assert "Run now" not in page
     assert "paused" in text(page).lower()
+    assert ("try 2 starts once unpaused" in text(page)) == (kind == "order")
     await confirm(client, link(page, "Unpause"), {})
     assert "Unpause…" not in await read(client, address_of(run))
 

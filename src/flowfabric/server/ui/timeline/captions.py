@@ -17,6 +17,7 @@ from flowfabric.core.journal.roles import Role, role_of, step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.question_texts import current_text
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
+from flowfabric.core.state import is_paused
 from flowfabric.server.ui.formats import amounts, look
 from flowfabric.server.ui.held_back import shown_state
 from flowfabric.server.ui.timeline.calls import ROLLBACK
@@ -134,10 +135,8 @@ def _step(story: Story, node: Node, name: str) -> Caption:
         caption.detail = f"completed on try {tries + 1}" if tries else ""
     elif any(span.activity is Activity.AWAITED for span in spans):
         caption.until = max(getattr(item.source, "wake_at", None) or 0 for item in own)
-        caption.detail, caption.tone = (
-            f"try {tries + 1} starts {relative_words(caption.until, story.now)}",
-            "ask",
-        )
+        when = "once unpaused" if is_paused(story.execution) else relative_words(caption.until, story.now)
+        caption.detail, caption.tone = f"try {tries + 1} starts {when}", "ask"
     elif spans:
         error = next(filter(None, (error_of(story, item) for item in reversed(own))), "")
         failed = f"failed {tries} times" if tries > 1 else "failed"
