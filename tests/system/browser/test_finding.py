@@ -114,7 +114,7 @@ async def test_replaying_a_failed_child_leads_to_its_parent(open_page, shop):
         page = await open_page("/", viewport=PHONE)
         await (
             page.locator("#reasons tr", has_text="could not convert")
-            .filter(has_not_text="RunFailed")
+            .filter(has_not_text="an awaited run failed")
             .get_by_role("link", name="Replay…")
             .click()
         )
