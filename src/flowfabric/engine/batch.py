@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.planner import ClaimPlanner
+    from flowfabric.engine.claims.tenants import Rounds
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.engine.observer import Observer
     from flowfabric.stores.base import Commit, Store
@@ -85,6 +86,7 @@ class Batcher:
         notifier: wakes the subscribers that a commit affects.
         envelope: builds the envelope of an internal command, given an actor.
         planner: offers new work to idle workers, and chooses the queues to read along with the next commit.
+        rounds: says which tenant is next when the outbox wakes the waiters of a budget or quota.
         listeners: callbacks that receive every commit, before any subscriber is woken.
         observer: receives the outcome and duration of every commit.
     """
@@ -97,6 +99,7 @@ class Batcher:
         *,
         envelope: Callable[[str], Envelope],
         planner: ClaimPlanner,
+        rounds: Rounds,
         listeners: Sequence[Callable[[Commit], None]],
         observer: Observer | None,
     ) -> None:
@@ -105,6 +108,7 @@ class Batcher:
         self._notifier = notifier
         self._envelope = envelope
         self._planner = planner
+        self._rounds = rounds
         self._listeners = listeners
         self._observer = observer
         self._queue: list[Request] = []
@@ -471,7 +475,8 @@ class Batcher:
             await self._dispatch(entries)
 
     async def _dispatch(self, entries: list[outbox.Entry]) -> None:
-        dispatcher = outbox.Dispatcher(self._store, self._execute_now, self._envelope(outbox.ACTOR), entries)
+        envelope = self._envelope(outbox.ACTOR)
+        dispatcher = outbox.Dispatcher(self._store, self._rounds, self._execute_now, envelope, entries)
         self._notifier.publish(map(due_topic, await dispatcher.run()))
 
     async def _execute_now(

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.planner import ClaimPlanner
     from flowfabric.engine.claims.replies import ClaimReplies
+    from flowfabric.engine.claims.tenants import Rounds
     from flowfabric.engine.claims.turns import Turns
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.engine.observer import Observer
@@ -30,6 +31,7 @@ class OutboxContext(Protocol):
     """The minimal engine interface, used by operations that must also work inside the outbox dispatcher."""
 
     store: Store
+    rounds: Rounds
 
     async def execute_unrestricted(self, commands: Sequence[Command[Any]], *, actor: str = ...) -> list[Any]:
         """Execute internal commands, which are not restricted to a namespace."""

@@ -27,7 +27,7 @@ from flowfabric.core.commands import (
     DeliverMessageArgs,
     QueueByFormatArgs,
 )
-from flowfabric.engine.operations import outbox, unblock
+from flowfabric.engine.operations import outbox, waking
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ _IMPATIENT_COMMANDS: Final = (
     PublishDeclarationArgs,
     WithdrawDeclarationArgs,
 )
-_IMPATIENT_ACTORS: Final = ("scanner", outbox.ACTOR, unblock.ACTOR)
+_IMPATIENT_ACTORS: Final = ("scanner", outbox.ACTOR, waking.ACTOR)
 
 
 class ParkedCommands:

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from flowfabric.core.work import Work, WorkingSet
+    from flowfabric.engine.claims.tenants import Rounds
     from flowfabric.stores.base import Commit
 
 ACTOR: Final = "engine"
@@ -206,6 +207,7 @@ class Dispatcher:
 
     Args:
         store: the store that holds the entries.
+        rounds: the engine's position among the tenants that wait for each budget and quota.
         execute: a function that runs commands immediately for an actor, and adds new entries to a backlog.
         envelope: the envelope to pass to operations.
         backlog: the entries to dispatch.
@@ -214,11 +216,13 @@ class Dispatcher:
     def __init__(
         self,
         store: Store,
+        rounds: Rounds,
         execute: Callable[[Sequence[Command[Any]], str, list[Entry]], Awaitable[list[Any]]],
         envelope: Envelope,
         backlog: list[Entry],
     ) -> None:
         self.store = store
+        self.rounds = rounds
         self._execute = execute
         self._envelope = envelope
         self._backlog = backlog
