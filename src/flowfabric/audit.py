@@ -1,7 +1,8 @@
 """The auditor, which checks the invariants of a whole store while it is live, without modifying it.
 
 From the stored records, the auditor derives which index rows, attempts, waitpoints, signals, frames and
-events must exist, and compares that with the store. It looks for both missing and orphaned index rows.
+events must exist, and compares that with the store. It looks for both missing and orphaned index rows, except
+in ``turns``, where a process of 0.2.0 causes both without harm.
 
 Everything is read in pages of bounded size, and the records of a page are checked concurrently, so that a
 database server receives their reads in batches. A live store changes while it is read, so each apparent
@@ -20,7 +21,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core import invariants as checks
-from flowfabric.core.indexes import WAITPOINTS, IndexRow, index_rows
+from flowfabric.core.indexes import TURNS, WAITPOINTS, IndexRow, index_rows
 from flowfabric.core.inline_graphs import derive
 from flowfabric.core.invariants import ExecutionRecords, Finding, FlowRecords, Violation, latest_life
 from flowfabric.core.records import (
@@ -217,7 +218,8 @@ class _Auditor:
         owners = (await self._load(keys)).values()
         derived = {row for owner in owners if self._is_in_scope(owner, None) for row in _rows_or_none(owner)}
         self.checked.update("row" for row in rows if row in derived)
-        await self._audit_each([row for row in rows if row not in derived], self._audit_row)
+        suspects = [row for row in rows if row not in derived and row[0] != TURNS]
+        await self._audit_each(suspects, self._audit_row)
 
     async def _audit_each(
         self, items: list[T], check: Callable[[T], Coroutine[Any, Any, list[Violation]]]
@@ -285,7 +287,7 @@ class _Auditor:
         findings += await self._check_lock(record)
         if isinstance(record, Execution) and (wait := await lost_wait(self.store, record)):
             findings.append(("no_lost_wake_up", f"it still waits for a {wait}, because its wake-up was lost"))
-        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
+        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen and row[0] != TURNS)
         findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
         return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
 

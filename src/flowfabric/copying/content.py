@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.core.indexes import index_rows
+from flowfabric.core.indexes import TURNS, index_rows
 from flowfabric.core.records import RECORD_TYPES, encode_record, kind_of
 from flowfabric.core.work import Trim
 from flowfabric.stores import scan
@@ -201,10 +201,14 @@ async def _entries(store: CopyableStore) -> AsyncIterator[tuple[int, bytes]]:
 
 
 async def _index_digests(store: CopyableStore, progress: Callable[[int], None]) -> Counter[str]:
-    """Return a digest of each index that does not depend on the order of its rows."""
+    """Return a digest of each index that does not depend on the order of its rows.
+
+    ``turns`` is left out: a copy derives it from the records, while the source's may be out of date.
+    """
     digests, count = Counter[str](), 0
     async for row in scan.all_rows(scan.scan_view(store)):
-        digests[row[0]] += int.from_bytes(hashlib.blake2b(repr(row).encode(), digest_size=16).digest())
+        if row[0] != TURNS:
+            digests[row[0]] += int.from_bytes(hashlib.blake2b(repr(row).encode(), digest_size=16).digest())
         if (count := count + 1) % scan.PAGE == 0:
             progress(count)
     return digests

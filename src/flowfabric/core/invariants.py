@@ -872,7 +872,7 @@ def owner_key(row: IndexRow) -> Key:
     index, scope, _, member = row
     if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS, indexes.LOCKS):
         member = member.rpartition(" ")[2]
-    if index == indexes.ELIGIBLE_BY_KEY:
+    if index in (indexes.ELIGIBLE_BY_KEY, indexes.TURNS):
         member = member.partition(" ")[0]
     if index in (indexes.DUE_LOCK, indexes.DUE_LOCK_CHECK, indexes.DEFERRED_LOCKS):
         kind, ticket, lock_id = member.split(" ")

@@ -76,12 +76,12 @@ class Commit(msgspec.Struct, gc=False):
     relied_on: list[tuple[Key, int]]
     """The keys and expected versions of records that were read but not changed."""
     rows_removed: list[IndexRow]
-    """Index rows to delete. All of them exist in the store."""
+    """Index rows to delete. All of them exist in the store, except perhaps those of ``TURNS``."""
     rows_added: list[IndexRow]
     """The index rows to insert.
 
     They cannot collide with existing rows once ``rows_removed`` is applied, because each row belongs to only
-    one record.
+    one record. A row of ``TURNS`` may exist already, and then stays.
     """
     events: list[Event]
     appends: list[Frame]

@@ -12,6 +12,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from flowfabric.core.events import Event, Family, StoredEvent
+from flowfabric.core.indexes import TURNS
 from flowfabric.core.records import Key, encode_record
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import ERA, Commit, Conflict, Durability, Loaded, is_owned, key_order, loaded_row
@@ -95,9 +96,11 @@ class MemoryStore:
             else:
                 self._put_record(change.key, self._last_commit, encode_record(change.record))
         for row in commit.rows_removed:
-            self._remove_row(row)
+            if row[0] != TURNS or self._has_row(row):
+                self._remove_row(row)
         for row in commit.rows_added:
-            self._add_row(row)
+            if row[0] != TURNS or not self._has_row(row):
+                self._add_row(row)
         self._append_events(commit.events)
         for frame in commit.appends:
             self._frames.setdefault(frame.stream, []).append(frame)
@@ -128,6 +131,11 @@ class MemoryStore:
             self._sequences.setdefault(event.execution_id, []).append(sequence)
             self._sequences.setdefault(event.family, []).append(sequence)
         self._events += events
+
+    def _has_row(self, row: IndexRow) -> bool:
+        rows = self._indexes.get(row[:2], [])
+        position = bisect_left(rows, row[2:])
+        return rows[position : position + 1] == [row[2:]]
 
     def _add_row(self, row: IndexRow) -> None:
         index, scope, sort, member = row

@@ -45,6 +45,7 @@ _IN_COLUMNS: Final = {
 Each index name maps to the column that groups the rows, the column that sorts them, and the SQL condition
 that selects them.
 """
+_WRITTEN_APART: Final = frozenset({*_IN_COLUMNS, indexes.TURNS})
 
 MOVE_EXECUTIONS: Final = """
 UPDATE {schema}.index_row SET name = 'flow_retention' WHERE name = 'retention' AND scope = 'flow';
@@ -93,6 +94,10 @@ class Writes(NamedTuple):
     removed: dict[str, list[str]]
     rows_removed: list[IndexRow]
     rows_added: list[IndexRow]
+    hints_removed: list[IndexRow]
+    """The rows of ``TURNS`` to delete if they exist."""
+    hints_added: list[IndexRow]
+    """The rows of ``TURNS`` to insert unless they exist."""
     entries: list[Entry]
 
 
@@ -113,12 +118,16 @@ def writes_of(commit: Commit) -> Writes:
             written[table].append(_row(name, record, change.rows or indexes.index_rows(record)))
         else:
             written[table].append((name, encode_record(record)))
+    hints_added = {row for row in commit.rows_added if row[0] == indexes.TURNS}
+    hints_removed = {row for row in commit.rows_removed if row[0] == indexes.TURNS} - hints_added
     return Writes(
         versions,
         written,
         removed,
-        [row for row in commit.rows_removed if row[0] not in _IN_COLUMNS],
-        [row for row in commit.rows_added if row[0] not in _IN_COLUMNS],
+        [row for row in commit.rows_removed if row[0] not in _WRITTEN_APART],
+        [row for row in commit.rows_added if row[0] not in _WRITTEN_APART],
+        sorted(hints_removed),
+        sorted(hints_added),
         entries_of(commit.events),
     )
 

@@ -133,6 +133,9 @@ class Statements:
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
         self.write_commit: Final = f"SELECT * FROM {schema}.{commit_function(fence_id)}($1::text::jsonb, $2)"
+        self.write_commit_with_hints: Final = (
+            f"SELECT * FROM {schema}.{commit_function(fence_id)}(({_change_with_hints(schema)}), $2)"
+        )
         # The base leaps after a failover or a restore. Restoring only the rows rewrites the database's mark.
         self.read_era: Final = (
             f"SELECT max(version_base + mark.xmin::text::bigint) FROM {schema}.state, "
@@ -251,6 +254,11 @@ class Statements:
         rows = f"SELECT 1 FROM {source} WHERE name = $1 AND scope = $2 LIMIT $3::bigint"
         return f"SELECT count(*) FROM ({rows}) AS counted", Values([index, scope, limit])
 
+    def commit_statement(self, values: list[Any]) -> str:
+        """Return the statement that takes these ``commit_values``."""
+        _change, _data, *hints = values
+        return self.write_commit_with_hints if hints else self.write_commit
+
     def index_scopes(self, index: str, prefix: str, after: str | None, limit: int) -> tuple[str, Values]:
         """Build the query for the index scopes that start with ``prefix``, using one seek per scope."""
         values = Values([index])
@@ -341,6 +349,26 @@ class Statements:
         ), values
 
 
+def _change_with_hints(schema: str) -> str:
+    """Return a query for the change in ``$1``, extended by those hints in ``$3`` that change the index.
+
+    The commit function refuses to remove an absent row or to add a present one, and it is part of the store
+    format. The rows are looked up before their records are locked, but after these were loaded, so a commit
+    that has changed them since then also causes a conflict.
+    """
+    found = (
+        f"(SELECT true FROM {schema}.index_row "
+        "WHERE name = r ->> 0 AND scope = r ->> 1 AND sort = (r -> 2)::bigint AND member = r ->> 3)"
+    )
+    parts = ", ".join(
+        f"'{name}', coalesce(change -> '{name}', '[]') || (SELECT coalesce(jsonb_agg(r), '[]') "
+        f"FROM jsonb_array_elements(hints -> {position}) AS r WHERE {found} {test})"
+        for position, (name, test) in enumerate([("rows_removed", "IS NOT NULL"), ("rows_added", "IS NULL")])
+    )
+    given = "SELECT $1::text::jsonb AS change, $3::text::jsonb AS hints OFFSET 0"
+    return f"SELECT change || jsonb_build_object({parts}) FROM ({given}) AS parsed"
+
+
 def commit_function(fence_id: int) -> str:
     """Return the name of the commit function behind a fence, or without one if the id is 0."""
     return f"store_records_{fence_id}" if fence_id else "store_records"
@@ -408,7 +436,7 @@ def commit_values(
     suspects: Collection[Key] = (),
     is_borrowed: bool = False,
 ) -> list[Any]:
-    """Return the parameter values for ``Statements.write_commit``.
+    """Return the parameter values for ``Statements.commit_statement``.
 
     Args:
         commit: the commit to encode.
@@ -451,4 +479,5 @@ def commit_values(
     change.update(
         clock_ms=clock.injected_ms(), step_back_ms_max=STEP_BACK_MS_MAX, lock_timeout_ms=lock_timeout_ms
     )
-    return [values_as_text(change), data]
+    hints = writes.hints_removed, writes.hints_added
+    return [values_as_text(change), data, *([values_as_text(hints)] if any(hints) else [])]

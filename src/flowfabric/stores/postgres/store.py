@@ -395,7 +395,7 @@ class PostgresStore(PackedLog):
         return await self._fetch(sql, values)
 
     async def _fetch(self, sql: str, values: list[Any]) -> list[Any]:
-        if sql is self._statements.write_commit:
+        if sql is self._statements.write_commit or sql is self._statements.write_commit_with_hints:
             # Only the engine resends a commit, because a conflict may then be with the first try.
             return await self._connections.fetch_once(sql, *values)
         return await (self._merged_reads or self._connections).fetch(sql, *values)
@@ -473,14 +473,15 @@ class PostgresStore(PackedLog):
 
     async def _commit_with_retry(self, values: list[Any]) -> list[Any]:
         """Send a commit, retrying after a serialisation failure or a deadlock."""
+        sql = self._statements.commit_statement(values)
         for _ in range(SENDS_MAX - 1):
             try:
-                return await self._fetch(self._statements.write_commit, values)
+                return await self._fetch(sql, values)
             except errors.StoreError as error:
                 if error.__cause__ is None or not is_retryable(error.__cause__):
                     raise
             self.statistics.resends += 1
-        return await self._fetch(self._statements.write_commit, values)
+        return await self._fetch(sql, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         if self._format < STORE_FORMAT:

@@ -174,7 +174,7 @@ class BorrowedDatabase:
         notify = (channel_of(self._settings.schema), notice_of(commit).format()) if notifies else None
         values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify, is_borrowed=True)
         [[conflicts, *_, version, _]] = await self._rows(
-            self._statements.write_commit, (TEXT, DATA), _COMMITTED, values
+            self._statements.commit_statement(values), (TEXT, DATA, TEXT), _COMMITTED, values
         )
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))

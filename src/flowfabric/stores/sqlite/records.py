@@ -215,12 +215,13 @@ def apply_commit(
                 (_json(removed),),
             )
         _many(connection, _UPSERTS[table], [(*row, number) for row in writes.written[table]])
-    _many(
-        connection,
-        "DELETE FROM index_row WHERE (name, scope, sort, member) = (?, ?, ?, ?)",
-        writes.rows_removed,
-    )
+    remove_row = "DELETE FROM index_row WHERE (name, scope, sort, member) = (?, ?, ?, ?)"
+    _many(connection, remove_row, writes.rows_removed)
     _many(connection, "INSERT INTO index_row VALUES (?, ?, ?, ?)", writes.rows_added)
+    if writes.hints_removed:
+        connection.many(remove_row, writes.hints_removed)
+    if writes.hints_added:
+        connection.many("INSERT OR IGNORE INTO index_row VALUES (?, ?, ?, ?)", writes.hints_added)
     for entry in writes.entries:
         last_event += entry.events
         connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))

@@ -525,6 +525,8 @@ class ValkeyStore(PackedLog):
             return self._shards.all[numbers.pop()]
         names = [frame.stream for frame in commit.appends] + [trim.stream for trim in commit.trims]
         names += [event.execution_id for event in commit.events]
+        # A row that is removed without a record is a stale turn, whose member begins with an execution's id.
+        names += [member for _, _, _, member in commit.rows_removed]
         return self._shards.of(names[0]) if names else self._shards.home
 
     async def _compare_elsewhere(self, shard: Keys, commit: Commit) -> Commit:
