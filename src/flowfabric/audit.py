@@ -287,7 +287,9 @@ class _Auditor:
         findings += await self._check_lock(record)
         if isinstance(record, Execution) and (wait := await lost_wait(self.store, record)):
             findings.append(("no_lost_wake_up", f"it still waits for a {wait}, because its wake-up was lost"))
-        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen and row[0] != TURNS)
+        unseen = sorted(
+            row for row in _rows_or_none(record) if row not in self._rows_seen and row[0] != TURNS
+        )
         findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
         return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
 

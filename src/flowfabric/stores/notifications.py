@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, WORKER_LEASES
+from flowfabric.core.indexes import ELIGIBLE, KEY_DIGITS, LANES, SEPARATOR, TURNS, WORKER_LEASES
 from flowfabric.core.records import Execution, Payload
 from flowfabric.stores.base import SMALL_BYTES_MAX
 from flowfabric.stores.topics import topic_digest, topic_digests, topics_of_commit
@@ -45,6 +45,7 @@ A single count proves nothing, because the notices of the latest commits may sti
 UNKNOWN: Final = "*"
 
 _LEASES_OF: Final = "leases/"
+_TURNS_IN: Final = "turns/"
 _DIGESTS: Final = r"[0-9a-f]*"
 _NOTICE: Final = re.compile(rf"[0-9a-f]*;([0-9]{{1,9}});([^;]*);({_DIGESTS});(\*|{_DIGESTS})")
 _ARRIVAL: Final = re.compile(
@@ -195,6 +196,7 @@ def notice_of(commit: Commit) -> Notice:
     for index, scope, _, _ in (*commit.rows_added, *commit.rows_removed):
         if index == WORKER_LEASES:
             topics.add(_LEASES_OF + scope)
+    topics.update([_TURNS_IN + row[1][:KEY_DIGITS] for row in commit.rows_added if row[0] == TURNS])
     return Notice(1, _arrivals_of(commit), taken_by(commit), digests_of(topics))
 
 
@@ -244,6 +246,11 @@ def worker_digest(worker_instance_id: str) -> str:
 def lease_holder_digest(namespace: str, worker_instance_id: str) -> int:
     """Return the digest that is among a notice's topics if one of a worker's leases has changed."""
     return topic_digest(f"{_LEASES_OF}{namespace}{SEPARATOR}{worker_instance_id}")
+
+
+def line_digest(scope: str) -> int:
+    """Return the digest that is among a notice's topics if the line of a ``turns`` scope has a new row."""
+    return topic_digest(_TURNS_IN + scope[:KEY_DIGITS])
 
 
 def _arrivals_of(commit: Commit) -> dict[int, Arrival] | None:

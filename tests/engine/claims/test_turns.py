@@ -14,7 +14,7 @@ WORKER = ("tenant", ("a", "b"), ())
 
 class Turns(planner.ClaimPlanner):
     def __init__(self):
-        super().__init__(MemoryStore(), RecordCache())
+        super().__init__(MemoryStore(), RecordCache(), new_turns=None)
 
     def choose(self, worker, heads):
         return self.choose_lane(self.plan(*worker), heads)

@@ -52,6 +52,8 @@ class Candidate(NamedTuple):
     execution_id: str
     scope: str
     lane_id: str
+    is_turn: bool = False
+    """Whether it was chosen for its tenant's turn, and so may come from anywhere in its queue."""
 
 
 class Backlog:

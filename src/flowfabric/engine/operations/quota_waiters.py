@@ -1,4 +1,7 @@
-"""Unblocking the executions that wait for a quota, as far as it has room."""
+"""Unblocking the executions that wait for a quota, as far as it has room.
+
+Every second slot goes to the tenant whose turn it is, and the others go by priority and age.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,13 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.commands import ReadRoomArgs, Settled, SettleQuotaHeadroomArgs
 from flowfabric.core.indexes import RESUMING, WAITING
+from flowfabric.engine.claims.tenants import in_turns, verified
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.waking import any_failed, execute_one, unblock_waiters
 
 if TYPE_CHECKING:
     from flowfabric.engine.context import OutboxContext
+    from flowfabric.engine.operations.lists import Row
 
 PAGE: Final = 100
 STEPS_MAX: Final = 10
@@ -47,7 +52,7 @@ async def release_for_quota(engine: OutboxContext, identity: str) -> bool:
 
 
 async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, int, bool]:
-    """Unblock up to ``room`` executions that wait for a quota, most urgent first.
+    """Unblock up to ``room`` executions that wait for a quota.
 
     An execution that cannot be unblocked, or cannot be claimed afterwards, does not count towards ``room``.
 
@@ -60,7 +65,9 @@ async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int,
     for _ in range(STEPS_MAX):
         wanted = room - unblocked
         rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
-        results = await unblock_waiters(engine, rows[:wanted], scope.removesuffix(RESUMING))
+        turns = await _turns(engine, scope, wanted) if len(rows) > wanted else []
+        urgent = [row for row in rows if row not in turns][: wanted - len(turns)]
+        results = await unblock_waiters(engine, urgent + turns, scope.removesuffix(RESUMING))
         unblocked += results.count(Settled(action="unblocked"))
         passed += results.count(Settled(action="passed"))
         has_failed |= any_failed(results)
@@ -68,5 +75,16 @@ async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int,
             return unblocked, passed, has_failed
         if unblocked == room:
             break
-        after = rows[wanted - 1]
+        after = urgent[-1] if urgent else after
     return unblocked, passed, True
+
+
+async def _turns(engine: OutboxContext, scope: str, starts: int) -> list[Row]:
+    """Return the rows of the executions that get the tenants' turns among a quota's next starts."""
+    rounds = engine.rounds
+    if not rounds.may_have_tenants(scope) or not (count := rounds.take_starts(scope, starts)):
+        return []
+    turns = in_turns(await rounds.read(engine, scope, count))[:count]
+    for turn in turns:
+        rounds.serve(turn)
+    return [turn.position for turn, _ in await verified(engine, turns)]

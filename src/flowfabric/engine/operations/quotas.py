@@ -18,6 +18,7 @@ from flowfabric.contracts.quotas import (
     QuotaPoliciesPage,
     ReadQuotaPolicyLimitsArgs,
 )
+from flowfabric.contracts.schedules import TENANT_TAG
 from flowfabric.core.commands import (
     Settled,
     SettleQuotaKeysArgs,
@@ -56,7 +57,8 @@ async def admit_in_order(
     """Request a quota slot for an execution, after doing so for the executions queued ahead of it.
 
     Workers pick up work in no strict order. Requesting slots in queue order ensures that free slots still go
-    to the executions that are first in line for the quota key.
+    to the executions that are first in line for the quota key. A tenant's execution yields only to those of
+    its own tenant, because it would otherwise hand its turn back.
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
     keys = [key_for(QuotaPolicy, quota_identity(policy_id)) for policy_id in (args.quota_policy_id, quota_id)]
@@ -91,7 +93,9 @@ async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> l
     index, scope, order, member = row
     head = await engine.store.read_index(index, scope, upto=order, limit=AHEAD_MAX)
     earlier = [other for at, other in head if (at, other) < (order, member)]
-    return await load_executions(engine, earlier, envelope.namespace)
+    queued = await load_executions(engine, earlier, envelope.namespace)
+    tenant = execution.tags.get(TENANT_TAG)
+    return [other for other in queued if tenant in (None, other.tags.get(TENANT_TAG))]
 
 
 @operation(UpdateQuotaKeysArgs)

@@ -237,6 +237,7 @@ class Simulation:
             self.engine = cast("Engine", engine)
             assert self.engine._owner is not None
             self.engine._owner.is_simulated = True
+            self.engine.rounds.simulate(self._clock.seconds())
             self._responder = AutoResponder(lambda: self.engine, app.namespace)
             self._activity.watch(engine.notifier)
             await exits.enter_async_context(closing_shared_connections())

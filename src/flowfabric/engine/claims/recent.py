@@ -1,0 +1,16 @@
+"""Bounded maps that keep their most recently used entries."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def remember(entries: dict[K, V], key: K, value: V, size_max: int) -> None:
+    """Insert an entry as the newest, and evict the oldest if there are too many."""
+    entries.pop(key, None)
+    entries[key] = value
+    if len(entries) > size_max:
+        del entries[next(iter(entries))]
