@@ -15,6 +15,7 @@ from flowfabric.contracts.budgets import (
     CreateBudgetArgs,
     EnforcementMode,
     GetBudgetStatusArgs,
+    HoldBudgetArgs,
     OnHardLimit,
     OnSoftLimit,
     ReleaseBudgetArgs,
@@ -25,6 +26,7 @@ from flowfabric.contracts.budgets import (
     SpendReleased,
 )
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
+from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.quotas import (
     ChangeQuotaLimitsArgs,
@@ -35,7 +37,7 @@ from flowfabric.contracts.quotas import (
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.util.arguments import amounts, milliseconds, require
+from flowfabric.util.arguments import amounts, milliseconds, refusal, require
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
@@ -48,7 +50,7 @@ W = TypeVar("W", bound=StrEnum)
 class Budget:
     """A handle to a budget, by name or id. Creating the handle does not query the store.
 
-    In a handler, ``report``, ``release`` and ``reset`` are journalled, like the calls of a ``Run``.
+    In a handler, ``report``, ``release``, ``reset`` and ``hold`` are journalled, like the calls of a ``Run``.
 
     Attributes:
         name: the name or id that the handle was created with.
@@ -93,7 +95,10 @@ class Budget:
         return await send(self._sender, ("budget.report", self.name), report)
 
     async def release(self, execution_id: str) -> dict[str, int]:
-        """Subtract a run's usage in the current period from the budget, and return the amounts."""
+        """Subtract a run's usage in the current period from the budget, and return the amounts.
+
+        A budget with ``per`` releases nothing, because its amounts expire by themselves.
+        """
         release = ReleaseBudgetArgs(budget_id=self.budget_id, execution_id=execution_id)
         released = await send(self._sender, ("budget.release", self.name, execution_id), release)
         return released.released if isinstance(released, SpendReleased) else {}
@@ -101,6 +106,26 @@ class Budget:
     async def reset(self) -> None:
         """Reset the budget's usage to zero now. The times of scheduled resets do not change."""
         await send(self._sender, ("budget.reset", self.name), ResetBudgetArgs(budget_id=self.budget_id))
+
+    async def hold(self, duration: timedelta | float, *, reason: str = "") -> None:
+        """Grant no reservation for a time, for example because the provider has answered 429.
+
+        Calls in progress continue, and a longer hold stays in force.
+
+        Args:
+            duration: the time in seconds or as a timedelta. More than five minutes count as five minutes.
+            reason: the reason to record in the operator log.
+
+        Raises:
+            BudgetNotFound: the budget does not exist.
+            InvalidInput: the duration is invalid, or the budget has no ``per``.
+        """
+        if (duration_ms := milliseconds(duration, "duration")) is None:
+            raise refusal("duration", duration, "seconds or a timedelta, 0 or more")
+        hold = HoldBudgetArgs(
+            budget_id=self.budget_id, duration_ms=min(duration_ms, BUDGET_HOLD_MS_MAX), reason=reason
+        )
+        await send(self._sender, ("budget.hold", self.name), hold)
 
     async def change_limits(
         self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
@@ -138,10 +163,11 @@ def budget_creation(
     *,
     hard: Amounts | None = None,
     soft: Amounts | None = None,
-    on_hard_limit: str = OnHardLimit.DENY,
+    on_hard_limit: str | None = None,
     on_soft_limit: str = OnSoftLimit.WARN,
     enforcement_mode: str = EnforcementMode.STRICT,
     reset_interval_ms: int = 0,
+    per_ms: int = 0,
     scope: tuple[str, str] = ("", ""),
 ) -> CreateBudgetArgs:
     """Return the command that creates a budget.
@@ -152,6 +178,8 @@ def budget_creation(
     require(name, str, "name", "the name of a budget")
     hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
+    if on_hard_limit is None:
+        on_hard_limit = OnHardLimit.PAUSE if per_ms else OnHardLimit.DENY
     return CreateBudgetArgs(
         budget_id=budget_id_of(namespace, name),
         namespace=namespace,
@@ -159,6 +187,7 @@ def budget_creation(
         scope_type=scope[0],
         scope_id=scope[1],
         reset_interval_ms=reset_interval_ms,
+        per_ms=per_ms,
         dimensions=dimensions,
         hard_limits=_limits(dimensions, hard),
         soft_limits=_limits(dimensions, soft),

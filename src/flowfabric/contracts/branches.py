@@ -24,6 +24,7 @@ from flowfabric.contracts.limits import (
     AWAITED_EXECUTIONS_MAX,
     BRANCH_WAITS_MAX,
     CHILDREN_MAX,
+    DIMENSIONS_MAX,
     SIGNALS_PER_EXECUTION_MAX,
     WAITPOINTS_PER_SUSPENSION_MAX,
 )
@@ -89,6 +90,17 @@ class HeadroomWait(Value):
     """
     held: Amount = 0
     """The ``OverLimit.held`` of the rejection."""
+    other_amounts: Annotated[tuple[tuple[Name, Amount], ...], Meta(max_length=DIMENSIONS_MAX)] = ()
+    """The reservation's amounts in other dimensions, if the wait ends only when these fit too."""
+    is_nested: bool = False
+    """Whether a block around the reservation holds room in the budget, so that it waits behind nobody."""
+    keeps_place: bool = False
+    """Whether the execution has reserved nothing since it was last woken by a budget."""
+
+    @property
+    def amounts(self) -> dict[str, int]:
+        """All amounts that must fit, by dimension."""
+        return {} if self.until_open else {self.dimension: self.amount, **dict(self.other_amounts)}
 
 
 class BranchesAnswered(Outcome, tag="Answered"):

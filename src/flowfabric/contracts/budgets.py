@@ -120,9 +120,14 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
 
     The server sets this flag if the caller's API token is not permitted to create budgets.
     """
+    per_ms: DurationMs = 0
+    """The time for which an amount counts after it is settled, at least one second. 0 means until a reset.
+
+    It excludes ``reset_interval_ms``, and the ``on_hard_limit`` action ``cancel``.
+    """
 
     def validate(self) -> None:
-        """Check that the lists have equal lengths, dimensions are unique and the period is long enough."""
+        """Check that the lists have equal lengths, dimensions are unique and the period is valid."""
         require_parallel(self.dimensions, hard_limits=self.hard_limits, soft_limits=self.soft_limits)
         require_distinct(self.dimensions)
         if 0 < self.reset_interval_ms < BUDGET_PERIOD_MS_MIN:
@@ -132,6 +137,17 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
                 rule=f"0, or {BUDGET_PERIOD_MS_MIN} or more",
                 rule_is="condition",
             )
+        if not self.per_ms:
+            return
+        if self.per_ms < BUDGET_PERIOD_MS_MIN:
+            rule = "at least one second"
+            raise InvalidInput(field="per", value=f"{self.per_ms} ms", rule=rule, rule_is="condition")
+        if self.reset_interval_ms:
+            rule = "given without reset_every, because amounts either expire one by one or are reset together"
+            raise InvalidInput(field="per", value=f"{self.per_ms} ms", rule=rule, rule_is="condition")
+        if self.on_hard_limit is OnHardLimit.CANCEL:
+            rule = "pause or deny in a budget with per, which is often full and soon has room again"
+            raise InvalidInput(field="on_hard_limit", value="cancel", rule=rule, rule_is="condition")
 
 
 class DeclareBudgetArgs(Command[Declared]):
@@ -196,6 +212,21 @@ class ResetBudgetArgs(Command[ResetBudgetResult]):
     now: TimestampMs | None = None
 
 
+class BudgetHeld(Outcome, tag="Held"):
+    """The budget grants no reservation before ``held_until``."""
+
+    held_until: TimestampMs
+
+
+class HoldBudgetArgs(Command[BudgetHeld]):
+    """Grant no reservation of a budget with ``per`` for a time. A longer hold stays in force."""
+
+    budget_id: BudgetId
+    duration_ms: DurationMs
+    """The length of the hold. More than five minutes count as five minutes."""
+    reason: Text = ""
+
+
 class BudgetStatus(Value):
     """A budget's limits, usage and breach history."""
 
@@ -223,6 +254,10 @@ class BudgetStatus(Value):
     reserved: dict[str, Amount] = msgspec.field(default_factory=dict)
     """The part of ``usage`` that is reserved for paid calls in progress and not yet settled."""
     overrides: tuple[Override, ...] = ()
+    per_ms: DurationMs = 0
+    """The time for which an amount counts after it is settled, or 0 if it counts until a reset."""
+    held_until: TimestampMs | None = None
+    """The end of the hold, if the budget is on hold."""
 
 
 class GetBudgetStatusArgs(Command[BudgetStatus]):

@@ -134,3 +134,5 @@ USAGE_DEDUP_MS = DAY_MS
 QUOTA_WINDOW_S_MAX = 31 * 86_400
 QUOTA_REQUESTS_MAX = 1_000_000
 QUOTA_JITTER_MS_MAX = 3_600_000
+BUDGET_HOLD_MS_MAX: Final = 300_000
+"""The longest hold of a budget, so that one wrong ``Retry-After`` does not stop all calls for long."""

@@ -18,6 +18,7 @@ from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import (
     Amount,
     BudgetId,
+    DurationMs,
     ExecutionId,
     IdempotencyKey,
     LeaseFence,
@@ -49,6 +50,14 @@ class OverLimit(Outcome, tag="OverLimit"):
     """The action taken for this breach. ``pause`` means that the caller should wait for headroom."""
     held: Amount = 0
     """The reserved amount that the caller must not wait for, because its blocks may be waiting too."""
+    other_amounts: tuple[tuple[Name, Amount], ...] = ()
+    """The ``HeadroomWait.other_amounts`` with which to wait."""
+    is_nested: bool = False
+    """The ``HeadroomWait.is_nested`` with which to wait."""
+    retry_at: TimestampMs | None = None
+    """In a budget with ``per``, the time at which a caller that still waits on its worker asks again."""
+    held_until: TimestampMs | None = None
+    """The end of the budget's hold, if it is on hold."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit
@@ -82,6 +91,8 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     """The id of the handler's ``reserve`` block, which is the same in every re-run."""
     enclosing_block_ids: BlockIds = ()
     """The ids of the handler's blocks that enclose this one."""
+    keeps_worker: bool = False
+    """Whether the caller waits on its worker, where it is in no queue. The budget then keeps room for it."""
 
 
 class UsageSettled(Outcome, tag="Settled"):
@@ -178,6 +189,9 @@ class BudgetSummary(Value):
     waiting: Amount = 0
     """The number of executions waiting for headroom, capped at 1,000."""
     overrides: tuple[Override, ...] = ()
+    per_ms: DurationMs = 0
+    """See ``BudgetStatus``."""
+    held_until: TimestampMs | None = None
 
 
 class BudgetsPage(Value):

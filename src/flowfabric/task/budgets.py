@@ -36,6 +36,8 @@ class Spending:
         """The step tries that have made a paid call. None represents the code outside steps."""
         self._overdrawn: set[Try | None] = set()
         """The step tries that have reported usage beyond the limit of a budget whose policy is to pause."""
+        self.has_reserved = False
+        """Whether this handler run was granted a reservation, which ends its execution's place in a queue."""
         self.answers: dict[str, list[dict[str, int]]] = {}
         """For each answer that can be fetched several times, the successive totals that were counted."""
 
@@ -89,10 +91,16 @@ class Spending:
         else:
             self._overdrawn.add(current_try)
 
-    async def wait_for(self, headroom: HeadroomWait) -> None:
+    def must_stay(self) -> bool:
+        """Return whether the current code has made a paid call that a re-run would repeat."""
+        return not self._paid.isdisjoint((None, *current_tries()))
+
+    async def wait_for(self, headroom: HeadroomWait, retry_at: int | None = None) -> None:
         """Wait until it is worth checking again whether a budget has the requested headroom."""
         enclosing = (None, *current_tries())
-        wait = Wait(headroom=headroom, must_stay=lambda: not self._paid.isdisjoint(enclosing))
+        wait = Wait(
+            headroom=headroom, retry_at=retry_at, must_stay=lambda: not self._paid.isdisjoint(enclosing)
+        )
         await self._waits().until_over(wait)
         await self._journal.begin()
 

@@ -286,6 +286,8 @@ class Budget(Twin[AsyncBudget]):
     """Subtract a run's usage in the current period from the budget, and return the amounts."""
     reset = journalled(AsyncBudget.reset)
     """Reset the budget's usage to zero now."""
+    hold = journalled(AsyncBudget.hold)
+    """Grant no reservation for a time, at most five minutes."""
     change_limits = blocking(AsyncBudget.change_limits)
     """Override the budget's limits for the given dimensions, and log the reason."""
     remove_overrides = blocking(AsyncBudget.remove_overrides)

@@ -17,6 +17,9 @@ from flowfabric.core.records.base import Record
 from flowfabric.core.records.overrides import Settings
 from flowfabric.core.records.shares import Sharing
 
+PER: Final = "per_ms"
+"""The name of the declared value that holds a budget's ``per``."""
+
 
 class Budget(Record):
     """A budget's limits, and whether the executions that use the budget may currently be claimed.
@@ -51,6 +54,8 @@ class Budget(Record):
     closed_at: int | None = None
     """The time at which the budget closed. Executions that use a closed budget cannot be claimed."""
     closed_dimension: str = ""
+    closing_amounts: dict[str, int] = {}
+    """The reservation that last closed the budget. It sets the pace at which blocked executions are woken."""
     cancelling_at: int | None = None
     """The cutoff time for a pending cancellation of the budget's executions, or None if none is pending.
 
@@ -73,6 +78,21 @@ class Budget(Record):
 
     None in a record from store format 1 or 2, until the budget is next declared or changed.
     """
+    held_until: int | None = None
+    """The end of the latest hold, which may have passed."""
+
+    @property
+    def per_ms(self) -> int:
+        """The time for which an amount counts after it is settled, or 0 if it counts until a reset.
+
+        It is kept among the declared values, because 0.2.0 would drop a field. With it, ``next_reset_at`` is
+        the time at which amounts next expire.
+        """
+        return 0 if self.settings is None else int(self.settings.declared.get(PER, 0))
+
+    def hold_end(self, now: int) -> int | None:
+        """Return the end of the hold, or None if the budget is not on hold."""
+        return self.held_until if self.per_ms and (self.held_until or 0) > now else None
 
     @property
     def is_shareable(self) -> bool:
@@ -98,6 +118,17 @@ def budget_identity(budget_id: str) -> str:
     return f"{{b:{flow_partition(budget_id, BUDGET_PARTITIONS)}}}:{budget_id}"
 
 
+class RoomPromise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """Room in a budget that is kept for a waiting or woken execution, until it reserves that room."""
+
+    execution_id: str = ""
+    """Empty in a budget without ``per``, which keeps one promise for all that it has woken together."""
+    amounts: dict[str, int]
+    until: int
+    is_waiting: bool = False
+    """Whether the execution has yet to be woken, because the amounts did not fit."""
+
+
 class BudgetUsage(Record):
     """A budget's usage in the current period, which is the sum of that period's ledgers."""
 
@@ -118,6 +149,12 @@ class BudgetUsage(Record):
     """A counter incremented on every change to ``usage``."""
     sharing: Sharing | None = None
     """Set while shares hold part of ``usage``, ``reserved`` and ``revision``."""
+    expiring: tuple[tuple[int, dict[str, int]], ...] = ()
+    """With ``per``, the parts of the settled usage with their expiry times, earliest first."""
+    promises: tuple[RoomPromise, ...] = ()
+    """The room that is kept for executions, in the order of their turns. It is no part of ``usage``."""
+    has_waiters: bool = False
+    """Whether the latest attempt to wake executions left some waiting."""
 
     @property
     def identity(self) -> str:
@@ -192,7 +229,7 @@ class BudgetLedger(Record):
     namespace: str
     period: int
     spender: str
-    """The spender: an execution id, ``ADMIN`` or ``FORGOTTEN``."""
+    """The spender: an execution id, ``ADMIN``, ``FORGOTTEN`` or ``EXPIRED``."""
     spent: dict[str, int] = {}
     """The amounts spent by dimension, including open reservations."""
     reservations: tuple[UsageReservation, ...] = ()
@@ -235,6 +272,9 @@ ADMIN: Final = "admin"
 
 FORGOTTEN: Final = "forgotten"
 """The spender name for the merged usage of deleted executions."""
+
+EXPIRED: Final = "expired"
+"""The spender name for the amounts that have expired in a budget with ``per``. They are negative."""
 
 
 def ledger_identity(budget_id: str, period: int, spender: str) -> str:

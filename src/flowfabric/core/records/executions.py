@@ -526,6 +526,11 @@ class Execution(Record, rename=SHORT_NAMES):
 
     The next claim clears this flag.
     """
+    budget_place: tuple[int, int] | None = None
+    """The time at which the execution began to wait for a budget, and the latest lease epoch of that wait.
+
+    An execution that is woken, and has to wait again before it has reserved anything, keeps the time.
+    """
     hold_back: HoldBack | None = None
     """Why the execution is held back, until it is claimed, remedied or stopped.
 

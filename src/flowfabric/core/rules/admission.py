@@ -52,8 +52,9 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.branches import HEADROOM, wake
-from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled
+from flowfabric.core.rules.branches import HEADROOM, take_budget_place, wake
+from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled, get_usage, stored_usage
+from flowfabric.core.rules.budgets.promises import next_check_at
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
@@ -249,6 +250,7 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
     if waits_for := refusal.details.get("budget_id"):
         label, kind, reason = "budget", BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET
         subject = key_for(Budget, budget_identity(waits_for))
+        take_budget_place(work, held, keeps=False)
     else:
         label, kind, reason = "quota policy", BlockerKind.QUOTA, BlockingReason.WAITING_FOR_QUOTA
         waits_for = refusal.details["quota_policy_id"]
@@ -355,7 +357,9 @@ def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
 
 
 @rule(
-    SettleBudgetHeadroomArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),)
+    SettleBudgetHeadroomArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(Budget, args.budget_identity), key_for(BudgetUsage, args.budget_identity)),
 )
 def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settled:
     """Record that a background duty has finished waking or cancelling a budget's executions.
@@ -367,7 +371,10 @@ def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settle
         return Settled(action="busy")
     budget = work.edit(budget)
     if args.woken:
-        budget.waking_at = None
+        usage = stored_usage(work, budget)
+        if usage.has_waiters != args.has_waiters:
+            work.edit(get_usage(work, budget)).has_waiters = args.has_waiters
+        budget.waking_at = next_check_at(budget, usage, work.now, has_waiters=args.has_waiters)
     if args.cancelled:
         budget.cancelling_at = None
     return Settled(action="done")

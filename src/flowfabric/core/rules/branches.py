@@ -41,6 +41,7 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
     WaitpointBinding,
 )
+from flowfabric.core.commands import RoomWanted
 from flowfabric.core.conditions import required_signal_names
 from flowfabric.core.events import Family
 from flowfabric.core.journal.journal_pointer import journal_pointer
@@ -65,6 +66,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import applies_to, denies, fits, fits_once_settled
+from flowfabric.core.rules.budgets.promises import lacking_dimensions, unknown_amounts
 from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.journal import GIVEN_UP, has_entries, journal_entry, journal_wait
 from flowfabric.core.rules.shared.failing import note_progress, note_wait
@@ -227,7 +229,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     execution.expect_cleanup(is_expected=args.expects_cleanup, is_seen=args.has_seen_cleanup)
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
-    execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
+    execution.awaited_groups = args.child_groups
+    _await_headroom(work, execution, args.headroom)
     execution.awaited_executions = execution.retained_executions = args.executions
     execution.awaited_values = args.values
     execution.needs_format_5 |= bool(args.values)
@@ -238,6 +241,12 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
             cause = f"{about}/{execution.lease_epoch}"
             work.add(Message(execution_id=execution.execution_id, about=about, cause=cause, due_at=work.now))
     return BranchesSuspended()
+
+
+def _await_headroom(work: Work, execution: Execution, headroom: tuple[HeadroomWait, ...]) -> None:
+    execution.awaited_headroom = headroom
+    if headroom:
+        take_budget_place(work, execution, keeps=all(wanted.keeps_place for wanted in headroom))
 
 
 def _require_flags(work: Work, args: SuspendBranchesArgs) -> None:
@@ -272,6 +281,13 @@ def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
     return group
 
 
+def take_budget_place(work: Work, execution: Execution, *, keeps: bool) -> None:
+    """Set the time from which an execution waits for a budget. ``execution`` must be an editable copy."""
+    since, epoch = execution.budget_place or (work.now, 0)
+    is_same_wait = epoch == execution.lease_epoch or (keeps and epoch + 1 == execution.lease_epoch)
+    execution.budget_place = since if is_same_wait else work.now, execution.lease_epoch
+
+
 def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool:
     """Return whether an execution that is waiting for budget headroom should try again.
 
@@ -282,6 +298,12 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
     if budget is None or usage is None or not applies_to(budget, execution):
         return True
+    if budget.per_ms and usage.sharing is not None:
+        return budget.hold_end(work.now) is None
+    if budget.per_ms and not denies(budget, wanted.dimension, wanted.amount):
+        amounts = wanted.amounts or unknown_amounts(budget)
+        request = RoomWanted(execution_id=execution.execution_id, amounts=amounts, is_nested=wanted.is_nested)
+        return not lacking_dimensions(budget, usage, request, work.now)
     if wanted.until_open:
         return budget.closed_at is None
     # A budget is split only while every amount that it has made an execution wait for fits.

@@ -26,6 +26,7 @@ from flowfabric.core.records import (
     key_for,
     share_keys,
 )
+from flowfabric.core.rules.budgets.manage import shown_times
 from flowfabric.core.rules.shared.shares import with_shares
 from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes
 from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
@@ -60,6 +61,7 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     budgets = sorted(matching[: args.limit], key=lambda budget: (budget.namespace, budget.name))
     stored = await load_all(engine.store, BudgetUsage, [budget.identity for budget in budgets])
     usages = {usage.budget_id: usage for usage in await add_shares(engine.store, stored)}
+    now = await engine.store.now()
     summaries = [
         project(
             BudgetSummary,
@@ -67,6 +69,7 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
             usage=usage.usage,
             reserved=usage.reserved,
             waiting=await _count_waiting(engine, budget),
+            **shown_times(budget, now),
         )
         for budget in budgets
         if (usage := usages.get(budget.budget_id))

@@ -50,6 +50,9 @@ Amounts = dict[str, int]
 NAME: Final = "usage (reservation)"
 """The journal name of a ``task.reserve`` block."""
 
+REQUESTS: Final = "requests"
+"""The dimension whose reserved amount counts even if the block raises, unless the block settles it."""
+
 ANSWER_S: Final = 0.25
 """How long a cancelled call may still wait for a reservation's answer once the lease or the drain is over."""
 
@@ -98,6 +101,9 @@ class ReserveBlock:
         The fixed order keeps two concurrent reservations from blocking each other.
         """
         self.is_open = False
+        self._retry_at: int | None = None
+        self._has_stayed = False
+        """Whether a wait for a budget has ended without the handler leaving its worker."""
         self._spent: Amounts = {}
         self._inner: Amounts = {}
         self._lent: Counter[str] = Counter()
@@ -255,7 +261,7 @@ class ReserveBlock:
                 if headroom is None:
                     await self._record_step(step)
                     return
-            await self._runtime.spending.wait_for(headroom)
+            await self._wait_for(headroom)
 
     async def _record_step(self, step: str) -> None:
         if step in self._begun:
@@ -317,7 +323,11 @@ class ReserveBlock:
                 # A block that is cut off before its first step may begin has paid nothing.
                 is_unpaid = self._has_reached_step and not self._has_steps
                 is_known = has_raised and (is_unpaid or not is_cut_off)
-                cost = self._spent if is_known else {**self._amounts, **self._spent}
+                # A provider counts a request that it refuses, or that is abandoned, towards its limit too.
+                sent = (
+                    {} if is_unpaid or REQUESTS not in self._amounts else {REQUESTS: self._amounts[REQUESTS]}
+                )
+                cost = (sent if is_known else self._amounts) | self._spent
                 leaving = self._count(self._own_cost(cost), has_raised=has_raised, is_cut_off=is_cut_off)
             try:
                 await asyncio.shield(leaving)
@@ -387,7 +397,11 @@ class ReserveBlock:
     async def _reserve(self, reservation_id: str, *, is_forced: bool = False) -> None:
         """Reserve all amounts. If a budget has too little headroom and its policy is to pause, wait."""
         while headroom := await self._try_to_reserve(reservation_id, self._amounts, is_forced=is_forced):
-            await self._runtime.spending.wait_for(headroom)
+            await self._wait_for(headroom)
+
+    async def _wait_for(self, headroom: HeadroomWait) -> None:
+        await self._runtime.spending.wait_for(headroom, self._retry_at)
+        self._has_stayed = True
 
     async def _try_to_reserve(
         self, reservation_id: str, amounts: Amounts, *, is_forced: bool = False
@@ -419,6 +433,7 @@ class ReserveBlock:
                         own_amounts=self._held_around(budget_id),
                         block_id=self.block_id,
                         enclosing_block_ids=tuple(one for one in open_block_ids() if one != self.block_id),
+                        keeps_worker=self._has_stayed or runtime.spending.must_stay(),
                     )
                     sending = asyncio.create_task(runtime.leased.execute(command), name="flowfabric reserve")
                     # The `gather` keeps asyncio from logging a refusal that follows a cancellation.
@@ -426,7 +441,7 @@ class ReserveBlock:
                     if isinstance(refused := sending.result(), OverLimit):
                         break
                 else:
-                    self.reservation_id = reservation_id
+                    self.reservation_id, runtime.spending.has_reserved = reservation_id, True
                     return None
             except BaseException:
                 if sending is not None:
@@ -440,8 +455,15 @@ class ReserveBlock:
         amount = self._share(budget_id, amounts).get(refused.dimension, 0)
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, amount, is_own=budget_id is None)
+        self._retry_at = refused.retry_at
         return HeadroomWait(
-            budget_id=budget_id, dimension=refused.dimension, amount=amount, held=refused.held
+            budget_id=budget_id,
+            dimension=refused.dimension,
+            amount=amount,
+            held=refused.held,
+            other_amounts=refused.other_amounts,
+            is_nested=refused.is_nested,
+            keeps_place=not runtime.spending.has_reserved,
         )
 
     async def _release_after(
@@ -535,7 +557,9 @@ def exceeded(limit: OverLimit, amount: int, *, is_own: bool) -> errors.BudgetExc
     wanted = f"{amount} more {limit.dimension}" if amount else "another call"
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
     advice = "Increase the budget's limit, or wait until the budget resets."
-    if limit.held:
+    if limit.held_until is not None:
+        used, advice = "it is on hold", 'Try again later, or declare it with on_hard_limit="pause" to wait.'
+    elif limit.held:
         advice = (
             f"Waiting might never end, because {limit.held} {limit.dimension} are held by reserve blocks "
             "around this call or other waiting calls. Reserve either around the work or inside it, not both."

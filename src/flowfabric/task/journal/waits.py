@@ -98,6 +98,7 @@ class Wait:
             return to this wait.
         group: the child group to wait for.
         headroom: the budget headroom to wait for.
+        retry_at: the time at which the wait for headroom ends if the handler is still on its worker.
         must_stay: a function that returns whether the handler must keep its worker during the wait.
         execution_id: an execution, other than a child, whose end to wait for.
         value: a reply or a note of that execution that ends the wait too.
@@ -116,6 +117,7 @@ class Wait:
         deadline_key: JournalKey | None = None,
         group: int | None = None,
         headroom: HeadroomWait | None = None,
+        retry_at: int | None = None,
         must_stay: Callable[[], bool] | None = None,
         execution_id: str | None = None,
         value: AwaitedValue | None = None,
@@ -128,7 +130,7 @@ class Wait:
         self.signals = signals and replace(signals, groups=(*signals.groups, *enclosing_groups()))
         self.deadline_key = deadline_key
         self.group = group
-        self.headroom = headroom
+        self.headroom, self.retry_at = headroom, retry_at
         self.must_stay = must_stay
         self.execution_id, self.value = execution_id, value
         self.queued: QueuedWait | None = None
@@ -487,12 +489,13 @@ class Waits:
             self._run.lend_unless_steps_busy()
         timers = [(timer_log, timer) for timer_log, timer in self._timers() if timer.due_at is not None]
         instants = [timer.due_at for _, timer in timers]
-        instants += [wait.wake_at for wait in waits]
+        instants += [wait.wake_at or wait.retry_at for wait in waits]
         instants += [wait.signals.timeout_at for wait in store_waits if wait.signals]
         now: float = 0
         if any(instants):
             now = await (self._journal.now() if stay is None else stay.now(self._journal))
-        ended += [(wait, None) for wait in waits if wait.wake_at is not None and wait.wake_at <= now]
+        ends = {wait: wait.retry_at if wait.wake_at is None else wait.wake_at for wait in waits}
+        ended += [(wait, None) for wait, end in ends.items() if end is not None and end <= now]
         self._end(ended)
         for wait in waits:
             wait.mark_pending()

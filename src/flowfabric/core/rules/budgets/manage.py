@@ -6,7 +6,8 @@ also schedules the unblocking of the executions that wait for it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
@@ -19,15 +20,17 @@ from flowfabric.contracts.budgets import (
     ResetBudgetResult,
 )
 from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX
-from flowfabric.core.commands import RollBudgetArgs, Settled
 from flowfabric.core.projection import project
 from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_identity, key_for
-from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.shares import gather, read_total, should_split, split
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
+
+SLICES: Final = 30
+"""The number of parts in which a budget with ``per`` keeps a window's usage. More would free room sooner."""
 
 
 class BudgetCommand(Protocol):
@@ -129,16 +132,52 @@ def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
 
 def split_usage(work: Work, budget: Budget, usage: BudgetUsage, typical: dict[str, int]) -> None:
     """Split a budget's usage if it is contended and far from its limits. ``usage`` must be editable."""
-    if should_split(work, usage) and budget.closed_at is None and not usage.stalled:
+    is_queued = usage.stalled or usage.has_waiters or (budget.per_ms and usage.promises)
+    if should_split(work, usage) and budget.closed_at is None and not is_queued:
         split(work, usage, quiet_room(budget, usage), typical, in_use=usage.usage)
+
+
+# Expiry
+
+
+def slice_ms(budget: Budget) -> int:
+    """Return the time within which settled amounts share one expiry, that of the latest."""
+    return budget.per_ms // SLICES
+
+
+def date_settled_usage(work: Work, budget: Budget, usage: BudgetUsage) -> None:
+    """Give an expiry time to the amounts that were settled in a budget with ``per`` and have none yet.
+
+    ``usage`` must be an editable copy. Amounts in shares are dated when they are gathered, which is later
+    than their settlement and therefore safe.
+    """
+    if not budget.per_ms:
+        return
+    undated = Counter(usage.usage) - Counter(usage.reserved)
+    parts: list[tuple[int, dict[str, int]]] = []
+    # Usage that an operator has corrected downwards is taken from the earliest parts.
+    for expires_at, amounts in reversed(usage.expiring):
+        if part := Counter(amounts) & undated:
+            undated -= part
+            parts.insert(0, (expires_at, dict(part)))
+    if undated:
+        expires_at = min(work.now + budget.per_ms, SAFE_INTEGER_MAX)
+        if parts and parts[-1][0] // slice_ms(budget) >= expires_at // slice_ms(budget):
+            undated.update(parts[-1][1])
+            expires_at = max(expires_at, parts.pop()[0])
+        parts.append((expires_at, dict(undated)))
+    usage.expiring = tuple(parts)
+    due = [at for at, _ in parts[:1]] + ([] if usage.sharing is None else [work.now + slice_ms(budget)])
+    if due and (budget.next_reset_at is None or min(due) < budget.next_reset_at):
+        work.edit(budget).next_reset_at = min(due)
 
 
 # Opening and closing
 
 
 def exhausted_dimension(budget: Budget, usage: dict[str, int]) -> str:
-    """Return a dimension that has reached its enforced hard limit, or "" if there is none."""
-    if budget.enforcement_mode is not EnforcementMode.STRICT:
+    """Return a dimension that has reached a hard limit that closes the budget, or "" if there is none."""
+    if budget.enforcement_mode is not EnforcementMode.STRICT or budget.per_ms:
         return ""
     reached = (name for name, limit in budget.hard_limits.items() if limit and usage.get(name, 0) >= limit)
     return min(reached, default="")
@@ -171,15 +210,23 @@ def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted:
         close_budget(work, budget, exhausted)
-    elif budget.closed_at is not None or budget.largest_wanted:
+    elif budget.closed_at is not None or budget.largest_wanted or usage.has_waiters:
         budget.closed_at, budget.closed_dimension = None, ""
-        budget.waking_at = work.now
-        budget.wake_count += 1
+        schedule_wake(budget, work.now)
+
+
+def schedule_wake(budget: Budget, at: int) -> None:
+    """Have the budget's waiting executions checked at a time. ``budget`` must be an editable copy."""
+    budget.waking_at = at
+    budget.wake_count += 1
 
 
 def close_budget(work: Work, budget: Budget, dimension: str) -> None:
-    """Close a budget, so that its executions cannot be claimed. ``budget`` must be an editable copy."""
-    if budget.closed_at is None:
+    """Close a budget, so that its executions cannot be claimed. ``budget`` must be an editable copy.
+
+    A budget with ``per`` limits calls instead of executions, and stays open.
+    """
+    if budget.closed_at is None and not budget.per_ms:
         budget.closed_at, budget.closed_dimension = work.now, dimension
 
 
@@ -191,25 +238,9 @@ def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     """Reset a budget at an operator's request, starting a new period."""
     budget = work.edit(get_budget(work, args.budget_id))
     spent = get_usage(work, budget).usage
-    _begin_period(work, budget)
+    begin_period(work, budget)
     log_budget_action(work, budget, "budget_reset", old=format_amounts(spent), period=budget.period)
     return BudgetReset(next_reset_at=budget.next_reset_at or 0)
-
-
-@rule(
-    RollBudgetArgs,
-    subject=no_subject,
-    reads=lambda args: (key_for(Budget, args.budget_identity), key_for(BudgetUsage, args.budget_identity)),
-)
-def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
-    """Start a new budget period if the scheduled reset is due."""
-    budget = work.read(Budget, args.budget_identity)
-    if budget is None or budget.next_reset_at is None:
-        return Settled(action="gone")
-    if budget.next_reset_at > work.now:
-        return Settled(action="kept")
-    _begin_period(work, work.edit(budget))
-    return Settled(action="reset")
 
 
 def log_budget_action(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
@@ -217,14 +248,14 @@ def log_budget_action(work: Work, budget: Budget, act: str, /, **details: Any) -
     log_action(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **details)
 
 
-def _begin_period(work: Work, budget: Budget) -> None:
+def begin_period(work: Work, budget: Budget) -> None:
     """Start a new period with zero usage. ``budget`` must be an editable copy."""
     budget.period += 1
     budget.last_reset_at = budget.last_updated_at = work.now
     budget.next_reset_at = next_reset_at(budget, work.now)
     budget.joining_at = work.now + LEDGERS_JOINED_EVERY_MS
     usage = work.edit(get_usage(work, budget))
-    usage.usage, usage.reserved, usage.stalled = {}, {}, {}
+    usage.usage, usage.reserved, usage.stalled, usage.expiring = {}, {}, {}, ()
     usage.revision += 1
     usage.last_breach_at, usage.last_breach_dimension = None, ""
     open_or_close(work, budget, usage)
@@ -236,7 +267,7 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
     Reset times are computed from the budget's creation time, so they never drift.
     """
     interval_ms = budget.reset_interval_ms
-    if not interval_ms:
+    if not interval_ms or budget.per_ms:
         return None
     periods = (now - budget.created_at) // interval_ms + 1
     return min(budget.created_at + periods * interval_ms, SAFE_INTEGER_MAX)
@@ -259,4 +290,11 @@ def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
         last_breach_at=usage.last_breach_at,
         last_breach_dim=usage.last_breach_dimension or None,
         reserved=usage.reserved,
+        **shown_times(budget, work.now),
     )
+
+
+def shown_times(budget: Budget, now: int) -> dict[str, Any]:
+    """Return the times of a budget as its status and its summary show them."""
+    next_reset = None if budget.per_ms else budget.next_reset_at
+    return {"next_reset_at": next_reset, "per_ms": budget.per_ms, "held_until": budget.hold_end(now)}

@@ -28,7 +28,7 @@ from flowfabric.contracts.spending import (
     UsageCounted,
     UsageSettled,
 )
-from flowfabric.core.commands import LapseReservationsArgs, Settled
+from flowfabric.core.commands import LapseReservationsArgs, RoomWanted, Settled
 from flowfabric.core.records import (
     Budget,
     BudgetLedger,
@@ -47,6 +47,7 @@ from flowfabric.core.rules.budgets.costs import add_cost, cost_chain, exceeded_l
 from flowfabric.core.rules.budgets.manage import (
     budget_of,
     close_budget,
+    date_settled_usage,
     exhausted_dimension,
     find_budget,
     fits,
@@ -54,9 +55,11 @@ from flowfabric.core.rules.budgets.manage import (
     get_budget,
     get_usage,
     open_or_close,
+    schedule_wake,
     split_usage,
     stored_usage,
 )
+from flowfabric.core.rules.budgets.promises import lacking_dimensions, note_waiter, use_promise
 from flowfabric.core.rules.budgets.stalls import EnclosingBlocks
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
@@ -134,15 +137,21 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     if _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id):
         return UsageCounted()
     amounts = known_amounts(budget, args.amounts) if args.known_dimensions_only else args.amounts
-    usage = _share_or_usage(work, budget, amounts)
-    if isinstance(usage, BudgetUsage) and amounts and not (args.is_forced or spends_for_rollback(execution)):
-        exceeded = [
-            name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
-        ]
-        if exceeded:
-            report = Report(budget, args.execution_id, amounts)
-            enclosing = EnclosingBlocks(work, budget, execution, args)
-            return _refuse(work, report, usage, exceeded, own=args.own_amounts, enclosing=enclosing)
+    is_held = budget.hold_end(work.now) is not None
+    usage = work.edit(get_usage(work, budget)) if is_held else _share_or_usage(work, budget, amounts)
+    wanted = RoomWanted(execution_id=args.execution_id, amounts=amounts)
+    is_exempt = args.is_forced or spends_for_rollback(execution) or not (amounts or is_held)
+    if (
+        isinstance(usage, BudgetUsage)
+        and not is_exempt
+        and lacking_dimensions(budget, usage, wanted, work.now)
+    ):
+        enclosing = EnclosingBlocks(work, budget, execution, args)
+        wanted = replace(wanted, is_nested=enclosing.hold_room)
+        if lacking_dimensions(budget, usage, wanted, work.now):
+            return _refuse(work, budget, usage, wanted, args=args, enclosing=enclosing)
+    if isinstance(usage, BudgetUsage) and usage.promises and any(amounts.values()):
+        use_promise(work, budget, usage, wanted)
     if isinstance(usage, BudgetUsage) and usage.stalled:
         EnclosingBlocks(work, budget, execution, args).note_answer(usage)
     ledger = ledger_of(work, budget, args.execution_id)
@@ -152,6 +161,8 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     _change_usage(work, budget, usage, amounts, typical=amounts)
     usage.reserved = net(usage.reserved, amounts)
     charge(ledger, amounts)
+    if isinstance(usage, BudgetUsage):
+        date_settled_usage(work, budget, usage)
     return UsageCounted()
 
 
@@ -185,6 +196,9 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         return UsageSettled()
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
     deltas = added(spent, negated(reservation.amounts))
+    if reservation.has_lapsed and budget.per_ms:
+        # The reserved amounts may have expired already, so none of them is given back.
+        deltas = {name: max(delta, 0) for name, delta in deltas.items()}
     usage, ledger = _share_or_usage(work, budget, deltas), ledger_of(work, budget, args.execution_id)
     settled_before = settled_usage(usage) if isinstance(usage, BudgetUsage) else {}
     if not reservation.has_lapsed:
@@ -192,6 +206,8 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     _remove_reservation(ledger, reservation)
     _change_usage(work, budget, usage, deltas, typical=reservation.amounts)
     charge(ledger, deltas)
+    if isinstance(usage, BudgetUsage):
+        date_settled_usage(work, budget, usage)
     if spent and isinstance(usage, BudgetUsage):
         settled = added(usage.usage, negated(usage.reserved))
         record_breaches(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
@@ -223,6 +239,7 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     usage = _share_or_usage(work, budget, {})
     _mark_spent(work, budget, usage, ledger, kept)
     if isinstance(usage, BudgetUsage):
+        date_settled_usage(work, budget, usage)
         _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
 
@@ -246,11 +263,11 @@ def _unreserve(usage: EscrowShare | BudgetUsage, reservation: UsageReservation) 
 
 def _refuse(
     work: Work,
-    report: Report,
+    budget: Budget,
     usage: BudgetUsage,
-    exceeded: list[str],
+    request: RoomWanted,
     *,
-    own: Deltas,
+    args: ReserveUsageArgs,
     enclosing: EnclosingBlocks,
 ) -> OverLimit:
     """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
@@ -258,7 +275,8 @@ def _refuse(
     If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``. It is
     ``DENY`` too if the wait could be a deadlock.
     """
-    budget, wanted, policy = report.budget, report.deltas, report.budget.on_hard_limit
+    wanted, own, policy = request.amounts, args.own_amounts, budget.on_hard_limit
+    exceeded = lacking_dimensions(budget, usage, request, work.now)
     held = dict(Counter(enclosing.unavailable(usage, exceeded)) | Counter(own))
     with_own, with_held = added(wanted, own), added(wanted, held)
     too_large = [name for name in exceeded if not fits(budget, {}, name, wanted.get(name, 0))]
@@ -273,18 +291,29 @@ def _refuse(
     ]
     dimension = (too_large or deadlocked or spent or exceeded)[0]
     action = OnHardLimit.DENY if too_large or deadlocked else OnHardLimit.PAUSE if may_wait else policy
-    (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
+    retry_at, held_until = None, budget.hold_end(work.now)
+    if budget.per_ms and action is OnHardLimit.PAUSE:
+        retry_at = note_waiter(work, budget, usage, request, stays=args.keeps_worker)
+    elif held_until is None or too_large:
+        report = Report(budget, request.execution_id, wanted)
+        (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
     (enclosing.note_wait if action is OnHardLimit.PAUSE else enclosing.note_answer)(usage)
     amount = wanted.get(dimension, 0)
     if action is OnHardLimit.PAUSE and amount > budget.largest_wanted.get(dimension, -1):
         work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
+    # A wait that may turn into a deadlock or a cancellation is decided anew once its one dimension fits.
+    waits_for_all = action is policy is OnHardLimit.PAUSE and not request.is_nested
     return OverLimit(
         name=budget.name or budget.budget_id,
         dimension=dimension,
         current_usage=usage.usage.get(dimension, 0),
-        hard_limit=budget.hard_limits[dimension],
+        hard_limit=budget.hard_limits.get(dimension, 0),
         on_hard_limit=action,
         held=held.get(dimension, 0) if may_wait and amount and not too_large else 0,
+        other_amounts=tuple(sorted(one for one in wanted.items() if waits_for_all and one[0] != dimension)),
+        is_nested=request.is_nested,
+        retry_at=retry_at,
+        held_until=None if too_large or deadlocked else held_until,
     )
 
 
@@ -298,9 +327,7 @@ def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
         fits_once_settled(budget, usage, name, amount + usage.stalled.get(name, 0))
         for name, amount in budget.largest_wanted.items()
     ):
-        budget = work.edit(budget)
-        budget.waking_at = work.now
-        budget.wake_count += 1
+        schedule_wake(work.edit(budget), work.now)
 
 
 def _change_usage(
@@ -313,14 +340,18 @@ def _change_usage(
     usage.revision += 1
     if isinstance(usage, EscrowShare):
         return
-    may_be_awaited = budget.closed_at is not None or not all(
-        fits(budget, usage.usage, name, amount) for name, amount in budget.largest_wanted.items()
+    may_be_awaited = (
+        budget.closed_at is not None
+        or usage.has_waiters
+        or bool(budget.per_ms and usage.promises)
+        or not all(fits(budget, usage.usage, name, amount) for name, amount in budget.largest_wanted.items())
     )
     usage.usage = added(usage.usage, deltas)
     if may_be_awaited and any(delta < 0 for delta in deltas.values()):
         open_or_close(work, work.edit(budget), usage)
     elif budget.closed_at is None and (exhausted := exhausted_dimension(budget, usage.usage)):
         close_budget(work, work.edit(budget), exhausted)
+        work.edit(budget).closing_amounts = known_amounts(budget, typical)
     split_usage(work, budget, usage, typical)
 
 

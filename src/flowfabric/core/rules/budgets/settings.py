@@ -21,10 +21,12 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import LEDGERS_JOINED_EVERY_MS
 from flowfabric.contracts.overrides import Declared, OverridesRemoved
-from flowfabric.core.records import Budget, BudgetUsage, Settings, budget_identity
+from flowfabric.core.records import FORGOTTEN, PER, Budget, BudgetUsage, Settings, budget_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import (
+    begin_period,
     budget_subject,
+    date_settled_usage,
     get_budget,
     get_usage,
     log_budget_action,
@@ -33,6 +35,7 @@ from flowfabric.core.rules.budgets.manage import (
     require_dimensions,
     usage_keys,
 )
+from flowfabric.core.rules.budgets.usage import charge, ledger_of
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
 from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts
@@ -197,7 +200,9 @@ def _is_limit(setting: str) -> bool:
 
 def _declared_values(args: CreateBudgetArgs) -> dict[str, SettingValue]:
     hard = dict(zip(args.dimensions, args.hard_limits, strict=True))
-    return _values(args, hard, dict(zip(args.dimensions, args.soft_limits, strict=True)))
+    values = _values(args, hard, dict(zip(args.dimensions, args.soft_limits, strict=True)))
+    # A process of 0.2.0 ignores `per`, and resets the budget at that interval instead.
+    return values | {PER: args.per_ms, "reset_interval_ms": args.per_ms} if args.per_ms else values
 
 
 def _values(
@@ -237,10 +242,22 @@ def _apply(work: Work, budget: Budget, settings: Settings) -> None:
     ``budget`` must be an editable copy.
     """
     has_changed = settings.in_force != _settings_of(budget).in_force
+    had_per = budget.per_ms
     _store(work, budget, settings)
-    if has_changed:
-        budget.last_updated_at = work.now
-        open_or_close(work, budget, get_usage(work, budget))
+    if not has_changed:
+        return
+    budget.last_updated_at = work.now
+    usage = work.edit(get_usage(work, budget)) if had_per or budget.per_ms else get_usage(work, budget)
+    if had_per and not budget.per_ms:
+        # The ledgers include expired amounts, so a new period takes over only what still counts.
+        counting = usage.usage
+        begin_period(work, budget)
+        usage.usage, usage.promises = counting, ()
+        charge(ledger_of(work, budget, FORGOTTEN), counting)
+    elif had_per and had_per != budget.per_ms:
+        usage.expiring = tuple((at - had_per + budget.per_ms, part) for at, part in usage.expiring)
+    open_or_close(work, budget, usage)
+    date_settled_usage(work, budget, usage)
 
 
 def _store(work: Work, budget: Budget, settings: Settings) -> None:
@@ -254,6 +271,6 @@ def _store(work: Work, budget: Budget, settings: Settings) -> None:
     budget.on_hard_limit = OnHardLimit(str(values["on_hard_limit"]))
     budget.on_soft_limit = OnSoftLimit(str(values["on_soft_limit"]))
     budget.reset_interval_ms = int(values["reset_interval_ms"])
-    # Do not skip a reset that is already due.
-    if budget.next_reset_at is None or budget.next_reset_at > work.now:
+    # Do not skip a reset that is already due. With `per`, the time is that of the next expiry.
+    if not budget.per_ms and (budget.next_reset_at is None or budget.next_reset_at > work.now):
         budget.next_reset_at = next_reset_at(budget, work.now)

@@ -46,6 +46,11 @@ class EnclosingBlocks:
             if block_ids and (ledger := work.read(BudgetLedger, identity)) is not None:
                 self._held += [(ledger, one) for one in ledger.open_reservations if one.block_id in block_ids]
 
+    @property
+    def hold_room(self) -> bool:
+        """Whether any block around the request has an open reservation in the budget."""
+        return any(any(one.amounts.values()) for _, one in self._held)
+
     def unavailable(self, usage: BudgetUsage, exceeded: Iterable[str]) -> dict[str, int]:
         """Return the amounts that the request must not wait for, if it exceeds the given dimensions."""
         scarce = {*self._budget.largest_wanted, *exceeded}

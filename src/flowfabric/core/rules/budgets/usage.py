@@ -47,6 +47,7 @@ from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import (
     ADMIN,
+    EXPIRED,
     FORGOTTEN,
     Budget,
     BudgetLedger,
@@ -61,6 +62,7 @@ from flowfabric.core.rules.budgets.manage import (
     budget_of,
     budget_subject,
     close_budget,
+    date_settled_usage,
     exhausted_dimension,
     get_budget,
     get_usage,
@@ -199,6 +201,7 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     if exhausted and budget.closed_at is None:
         close_budget(work, work.edit(budget), exhausted)
     split_usage(work, budget, usage, deltas)
+    date_settled_usage(work, budget, usage)
     result = record_breaches(work, report, usage, before, after)
     warn_of_soft_limits(work, budget, report.spender, usage, settled_before)
     return result
@@ -385,10 +388,13 @@ def _publish(work: Work, report: Report, name: str, dimension: str, limit: int) 
 
 @rule(ReleaseBudgetArgs, subject=usage_subject, reads=lambda args: (budget_subject(args),), idempotent=False)
 def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
-    """Subtract an execution's settled spending in the current period from the budget's usage."""
+    """Subtract an execution's settled spending in the current period from the budget's usage.
+
+    A budget with ``per`` releases nothing: its amounts were sent to a provider, and expire by themselves.
+    """
     budget = get_budget(work, args.budget_id)
     ledger = work.read(BudgetLedger, ledger_identity(args.budget_id, budget.period, args.execution_id))
-    if ledger is None:
+    if ledger is None or budget.per_ms:
         return NothingToRelease()
     usage = work.edit(get_usage(work, budget))
     released = added(ledger.spent, negated(ledger.reserved))
@@ -400,7 +406,7 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
         ledger.spent, ledger.reservations = ledger.reserved, ledger.open_reservations
     else:
         work.remove(ledger)
-    if budget.closed_at is not None or budget.largest_wanted:
+    if budget.closed_at is not None or budget.largest_wanted or usage.has_waiters:
         open_or_close(work, work.edit(budget), usage)
     return SpendReleased(released=released)
 
@@ -420,6 +426,7 @@ def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> Settled:
     usage.usage = args.usage
     usage.revision += 1
     open_or_close(work, work.edit(budget), usage)
+    date_settled_usage(work, budget, usage)
     return Settled(action="corrected")
 
 
@@ -457,7 +464,7 @@ def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> Settled:
 def _merge_ledgers(work: Work, budget: Budget, ledgers: list[BudgetLedger]) -> None:
     """Merge the ledgers of deleted executions into one, so that the number of ledgers stays bounded."""
     for ledger in ledgers:
-        if ledger.spender not in (ADMIN, FORGOTTEN) and not ledger.open_reservations:
+        if ledger.spender not in (ADMIN, FORGOTTEN, EXPIRED) and not ledger.open_reservations:
             merged = ledger_of(work, budget, FORGOTTEN)
             merged.spent = added(merged.spent, ledger.spent)
             work.remove(ledger)

@@ -1,0 +1,83 @@
+"""Time in budgets: scheduled resets, the expiry of amounts under ``per``, and holds.
+
+With ``per``, an amount counts from its reservation until ``per`` after it is settled. A call reaches its
+provider between those two, so the limit holds in every window that the provider may count.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from flowfabric import errors
+from flowfabric.contracts.budgets import BudgetHeld, HoldBudgetArgs
+from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
+from flowfabric.core.commands import RollBudgetArgs, Settled
+from flowfabric.core.records import EXPIRED, Budget, BudgetUsage, key_for
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.budgets.manage import (
+    begin_period,
+    budget_subject,
+    date_settled_usage,
+    get_budget,
+    get_usage,
+    log_budget_action,
+    open_or_close,
+    schedule_wake,
+)
+from flowfabric.core.rules.budgets.usage import added, charge, ledger_of, negated
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+@rule(
+    RollBudgetArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(Budget, args.budget_identity), key_for(BudgetUsage, args.budget_identity)),
+)
+def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
+    """Start a new period if the scheduled reset is due, or with ``per``, remove the expired amounts."""
+    budget = work.read(Budget, args.budget_identity)
+    if budget is None or budget.next_reset_at is None:
+        return Settled(action="gone")
+    if budget.next_reset_at > work.now:
+        return Settled(action="kept")
+    (_expire if budget.per_ms else begin_period)(work, work.edit(budget))
+    return Settled(action="reset")
+
+
+def _expire(work: Work, budget: Budget) -> None:
+    """Remove the expired amounts through a ledger, so that the usage stays the sum of the ledgers."""
+    usage = work.edit(get_usage(work, budget))
+    date_settled_usage(work, budget, usage)
+    expired = sum((Counter(amounts) for at, amounts in usage.expiring if at <= work.now), Counter[str]())
+    usage.expiring = tuple(part for part in usage.expiring if part[0] > work.now)
+    budget.next_reset_at = usage.expiring[0][0] if usage.expiring else None
+    if expired:
+        usage.usage = added(usage.usage, negated(expired))
+        usage.revision += 1
+        charge(ledger_of(work, budget, EXPIRED), negated(expired))
+        open_or_close(work, budget, usage)
+
+
+@rule(HoldBudgetArgs, subject=budget_subject, idempotent=False)
+def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
+    """Grant no reservation for a time. Only the start of a hold is logged, as every refused call extends it.
+
+    Raises:
+        BudgetNotFound: the budget does not exist.
+        InvalidInput: the budget has no ``per``.
+    """
+    budget = get_budget(work, args.budget_id)
+    if not budget.per_ms:
+        rule_text = "a budget with per, because only that kind is held; to stop its runs, pause their lane"
+        raise errors.InvalidInput(field="budget", value=budget.name or budget.budget_id, rule=rule_text)
+    earlier, until = budget.hold_end(work.now), work.now + min(args.duration_ms, BUDGET_HOLD_MS_MAX)
+    if until > (earlier or work.now):
+        budget = work.edit(budget)
+        budget.held_until = until
+        schedule_wake(budget, min(until, budget.waking_at or until))
+        if earlier is None:
+            log_budget_action(work, budget, "budget_held", until=until, reason=args.reason)
+    return BudgetHeld(held_until=max(until, earlier or 0))

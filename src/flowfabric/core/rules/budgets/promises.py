@@ -1,0 +1,234 @@
+"""Promises: the room that a budget keeps for executions between their wake-up and their reservation.
+
+- A promise is no usage, and ends by itself. Losing one costs an execution its turn, but exceeds no limit.
+- A budget wakes only the executions that fit beside its promises.
+- With ``per``, a reservation must fit beside the promises before its own. The first execution that does not
+  fit has a promise too, so that smaller calls cannot take its room.
+- Without ``per``, promises refuse no reservation, and an execution that does not fit is passed over.
+- A nested reservation ignores promises, and one that cannot fit beside the stalled reservations gets none.
+  So promises add no deadlock; see ``stalls``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.core.commands import OfferRoomArgs, RoomOffered, RoomWanted
+from flowfabric.core.records import Budget, BudgetUsage, RoomPromise, key_for
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.budgets.manage import fits, get_usage, schedule_wake, slice_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.core.work import Work
+
+PROMISE_MS: Final = 5_000
+"""The time for which room is kept for an execution that was woken, or is about to wait."""
+RECHECK_MS: Final = 60_000
+"""The longest time for which a budget with ``per`` keeps room for a waiting execution without checking it."""
+PROMISES_MAX: Final = 200
+"""The maximum number of executions with a promise. Others are woken once half of them have reserved."""
+
+
+def live_promises(usage: BudgetUsage, now: int) -> list[RoomPromise]:
+    """Return the promises that have not ended."""
+    return [promise for promise in usage.promises if promise.until > now]
+
+
+def taken_before(
+    promises: Iterable[RoomPromise], usage: BudgetUsage, execution_id: str | None
+) -> Counter[str]:
+    """Return the usage together with the promises before an execution's own, or with all if it has none."""
+    taken = Counter(usage.usage)
+    for promise in takewhile(lambda promise: promise.execution_id != execution_id, promises):
+        taken.update(promise.amounts)
+    return taken
+
+
+def lacking_dimensions(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> list[str]:
+    """Return the dimensions in which a reservation cannot be granted now. A hold affects them all."""
+    promises = live_promises(usage, now) if budget.per_ms and not wanted.is_nested else []
+    taken = taken_before(promises, usage, wanted.execution_id) if promises else usage.usage
+    lacking = _lacking(budget, usage, taken, wanted.amounts)
+    return lacking if budget.hold_end(now) is None else lacking or [*budget.hard_limits] or ["any"]
+
+
+def unknown_amounts(budget: Budget) -> dict[str, int]:
+    """Return the amounts that stand for those of an execution that waits for the budget to open."""
+    return dict.fromkeys(budget.hard_limits, 1) | ({} if budget.per_ms else budget.closing_amounts)
+
+
+def note_waiter(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWanted, *, stays: bool) -> int:
+    """Keep room for a reservation that must wait in a budget with ``per``, unless it has to queue behind one.
+
+    ``usage`` must be an editable copy. ``stays`` says that the execution waits on its worker.
+
+    Returns:
+        The time at which the execution should ask again if it is still on its worker.
+    """
+    promises = {promise.execution_id: promise for promise in live_promises(usage, work.now)}
+    is_first = not any(promise.is_waiting for promise in promises.values())
+    lifetime_ms = _lifetime_ms(budget) if stays else PROMISE_MS
+    if not _may_keep_room(budget, usage, wanted):
+        promises.pop(wanted.execution_id, None)
+    elif wanted.execution_id in promises or ((stays or is_first) and len(promises) < PROMISES_MAX):
+        promises[wanted.execution_id] = _promise(wanted, work.now + lifetime_ms, is_waiting=True)
+    usage.promises = tuple(promises.values())
+    check_at = next_check_at(budget, usage, work.now, has_waiters=True)
+    if check_at is not None and (budget.waking_at is None or check_at < budget.waking_at):
+        schedule_wake(work.edit(budget), check_at)
+    return work.now + (PROMISE_MS // 2 if stays else min(budget.per_ms, RECHECK_MS))
+
+
+def use_promise(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> None:
+    """End the promise that a granted reservation has used. ``usage`` must be an editable copy."""
+    before = live_promises(usage, work.now)
+    if budget.per_ms:
+        after = [promise for promise in before if promise.execution_id != wanted.execution_id]
+        own = next((promise for promise in before if promise.execution_id == wanted.execution_id), None)
+        # The next execution may need a promise now, or fit into room that this one has not used.
+        may_wake = own is not None and (
+            own.is_waiting or own.amounts != wanted.amounts or len(after) == PROMISES_MAX // 2
+        )
+    else:
+        # The newest promise goes first, so that the one of an execution that never reserves can end.
+        after, unpaid = [], Counter(wanted.amounts)
+        for promise in reversed(before):
+            rest, unpaid = Counter(promise.amounts) - unpaid, unpaid - Counter(promise.amounts)
+            after[:0] = [replace(promise, amounts=dict(rest))] if rest else []
+        may_wake = False
+    usage.promises = tuple(after)
+    if may_wake:
+        schedule_wake(work.edit(budget), work.now)
+
+
+def next_check_at(budget: Budget, usage: BudgetUsage, now: int, *, has_waiters: bool) -> int | None:
+    """Return the time at which waiting executions may fit although the usage has not dropped, if any."""
+    if not (has_waiters or budget.per_ms):
+        return None
+    times = [promise.until for promise in live_promises(usage, now)]
+    if budget.per_ms and has_waiters:
+        times.append(now + RECHECK_MS)
+    return min(filter(None, [*times, budget.hold_end(now)]), default=None)
+
+
+@rule(
+    OfferRoomArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(Budget, args.budget_identity), key_for(BudgetUsage, args.budget_identity)),
+)
+def offer_room(work: Work, args: OfferRoomArgs) -> RoomOffered:
+    """Choose the waiting executions that fit into a budget, and keep their room for them.
+
+    An execution whose amounts can never fit is chosen too, so that its reservation is refused.
+    """
+    budget = work.read(Budget, args.budget_identity)
+    if budget is None or budget.closed_at is not None:
+        return RoomOffered(execution_ids=(), is_full=True)
+    usage = get_usage(work, budget)
+    offer = _offer_in_order if budget.per_ms else _offer_to_any
+    chosen, promises, is_full = offer(budget, usage, args.waiters, work.now)
+    soon = work.now + _lifetime_ms(budget)
+    promises = tuple(
+        replace(one, until=min(one.until, soon)) if one.execution_id in args.absent else one
+        for one in promises
+    )
+    if promises != usage.promises:
+        work.edit(usage).promises = promises
+    return RoomOffered(execution_ids=tuple(chosen), is_full=is_full)
+
+
+def _offer_in_order(
+    budget: Budget, usage: BudgetUsage, waiters: Iterable[RoomWanted], now: int
+) -> tuple[list[str], tuple[RoomPromise, ...], bool]:
+    """Choose executions up to the first one that does not fit, which gets a promise for later."""
+    promises = {promise.execution_id: promise for promise in live_promises(usage, now)}
+    chosen, is_held, is_full = [], budget.hold_end(now) is not None, False
+    for wanted in waiters:
+        execution_id = wanted.execution_id
+        taken = taken_before(() if wanted.is_nested else promises.values(), usage, execution_id)
+        amounts = wanted.amounts or unknown_amounts(budget)
+        has_room = not (is_held or _lacking(budget, usage, taken, amounts))
+        if _is_too_large(budget, wanted) or (has_room and not wanted.amounts):
+            promises.pop(execution_id, None)
+            chosen.append(execution_id)
+        elif not (has_room or _may_keep_room(budget, usage, wanted)):
+            promises.pop(execution_id, None)
+        elif execution_id not in promises and (is_full or len(promises) >= PROMISES_MAX):
+            is_full = True
+        elif has_room:
+            promises[execution_id] = _promise(wanted, now + _lifetime_ms(budget), is_waiting=False)
+            chosen.append(execution_id)
+        else:
+            is_full, known = True, promises.get(execution_id)
+            # A promise is renewed only shortly before its end, so that most offers write nothing.
+            is_kept = known is not None and known.is_waiting and known.until > now + RECHECK_MS
+            if not is_kept:
+                promises[execution_id] = _promise(wanted, now + RECHECK_MS + PROMISE_MS, is_waiting=True)
+    return chosen, tuple(promises.values()), is_full
+
+
+def _offer_to_any(
+    budget: Budget, usage: BudgetUsage, waiters: Iterable[RoomWanted], now: int
+) -> tuple[list[str], tuple[RoomPromise, ...], bool]:
+    """Choose the executions that fit, and pass over the others."""
+    promises = [promise for promise in usage.promises if promise.until > now - PROMISE_MS]
+    # Executions that leave their room unused may spend nothing. Those that wait for the budget to open must
+    # not be held back for them, and are blocked again at their claim if the budget closes.
+    is_unused = any(promise.until <= now for promise in promises)
+    taken = taken_before(live_promises(usage, now), usage, None)
+    chosen, promised = [], Counter[str]()
+    for wanted in waiters:
+        amounts = wanted.amounts or unknown_amounts(budget)
+        if _is_too_large(budget, wanted) or (not wanted.amounts and is_unused):
+            chosen.append(wanted.execution_id)
+        elif not _lacking(budget, usage, taken, amounts) or not (wanted.amounts or promises or promised):
+            taken.update(amounts)
+            promised.update(
+                {name: amount for name, amount in amounts.items() if budget.hard_limits.get(name)}
+            )
+            chosen.append(wanted.execution_id)
+    if +promised:
+        # One promise for each second bounds their number.
+        until = now + PROMISE_MS
+        if promises and promises[-1].until > until - 1_000:
+            until = promises[-1].until
+            promised.update(promises.pop().amounts)
+        promises.append(RoomPromise(amounts=dict(+promised), until=until))
+    return chosen, tuple(promises), False
+
+
+def _lacking(budget: Budget, usage: BudgetUsage, taken: dict[str, int], amounts: dict[str, int]) -> list[str]:
+    """Return the dimensions in which amounts do not fit beside ``taken``, or that are over the limit."""
+    return [
+        name
+        for name in budget.hard_limits
+        if not fits(budget, taken if amounts.get(name) else usage.usage, name, amounts.get(name, 0))
+    ]
+
+
+def _is_too_large(budget: Budget, wanted: RoomWanted) -> bool:
+    return not all(fits(budget, {}, name, amount) for name, amount in wanted.amounts.items())
+
+
+def _may_keep_room(budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> bool:
+    """Return whether a reservation could be granted while the stalled reservations stay open."""
+    return wanted.is_nested or all(
+        fits(budget, usage.stalled, name, amount) for name, amount in wanted.amounts.items()
+    )
+
+
+def _lifetime_ms(budget: Budget) -> int:
+    """Return the length of a promise with ``per``: two expiries, so that two budgets' promises overlap."""
+    return min(max(PROMISE_MS, 2 * slice_ms(budget)), RECHECK_MS)
+
+
+def _promise(wanted: RoomWanted, until: int, *, is_waiting: bool) -> RoomPromise:
+    return RoomPromise(
+        execution_id=wanted.execution_id, amounts=wanted.amounts, until=until, is_waiting=is_waiting
+    )
