@@ -29,6 +29,7 @@ from flowfabric.contracts.limits import (
     WAITPOINTS_PER_SUSPENSION_MAX,
 )
 from flowfabric.contracts.replies import AwaitedValue
+from flowfabric.contracts.spending import WantedAmount
 from flowfabric.contracts.suspensions import SuspensionReasonCode, UnreadableSignal, WaitpointBinding
 from flowfabric.errors import InvalidInput
 
@@ -90,17 +91,20 @@ class HeadroomWait(Value):
     """
     held: Amount = 0
     """The ``OverLimit.held`` of the rejection."""
-    other_amounts: Annotated[tuple[tuple[Name, Amount], ...], Meta(max_length=DIMENSIONS_MAX)] = ()
+    other_amounts: Annotated[tuple[WantedAmount, ...], Meta(max_length=DIMENSIONS_MAX)] = ()
     """The reservation's amounts in other dimensions, if the wait ends only when these fit too."""
     is_nested: bool = False
     """Whether a block around the reservation holds room in the budget, so that it waits behind nobody."""
+    follows_others: bool = False
+    """Whether the reservation is made in other budgets before this one."""
     keeps_place: bool = False
     """Whether the execution has reserved nothing since it was last woken by a budget."""
 
     @property
     def amounts(self) -> dict[str, int]:
         """All amounts that must fit, by dimension."""
-        return {} if self.until_open else {self.dimension: self.amount, **dict(self.other_amounts)}
+        others = {other.dimension: other.amount for other in self.other_amounts}
+        return {} if self.until_open else {self.dimension: self.amount, **others}
 
 
 class BranchesAnswered(Outcome, tag="Answered"):

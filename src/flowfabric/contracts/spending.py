@@ -38,6 +38,13 @@ class UsageCounted(Outcome, tag="Counted"):
     """The amounts were counted and no hard limit is exceeded."""
 
 
+class WantedAmount(Value):
+    """A refused reservation's amount in one dimension."""
+
+    dimension: Name
+    amount: Amount
+
+
 class OverLimit(Outcome, tag="OverLimit"):
     """A hard limit is exceeded, or would be exceeded by the request."""
 
@@ -50,7 +57,7 @@ class OverLimit(Outcome, tag="OverLimit"):
     """The action taken for this breach. ``pause`` means that the caller should wait for headroom."""
     held: Amount = 0
     """The reserved amount that the caller must not wait for, because its blocks may be waiting too."""
-    other_amounts: tuple[tuple[Name, Amount], ...] = ()
+    other_amounts: tuple[WantedAmount, ...] = ()
     """The ``HeadroomWait.other_amounts`` with which to wait."""
     is_nested: bool = False
     """The ``HeadroomWait.is_nested`` with which to wait."""

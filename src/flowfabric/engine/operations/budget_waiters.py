@@ -158,7 +158,10 @@ class _Waker:
         waits = [wait for wait in execution.awaited_headroom if wait.budget_id == budget_id]
         if wait := max(waits, key=lambda wait: wait.is_nested, default=None):
             return RoomWanted(
-                execution_id=execution.execution_id, amounts=wait.amounts, is_nested=wait.is_nested
+                execution_id=execution.execution_id,
+                amounts=wait.amounts,
+                is_nested=wait.is_nested,
+                follows_others=wait.follows_others,
             )
         is_blocked = any(blocker.waits_for == budget_id for blocker in execution.blockers)
         return RoomWanted(execution_id=execution.execution_id, amounts={}) if is_blocked else None

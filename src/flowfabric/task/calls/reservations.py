@@ -463,6 +463,7 @@ class ReserveBlock:
             held=refused.held,
             other_amounts=refused.other_amounts,
             is_nested=refused.is_nested,
+            follows_others=len(tried) > 1,
             keeps_place=not runtime.spending.has_reserved,
         )
 

@@ -38,7 +38,9 @@ class StayingHandlers:
         """Yield the times at which a wait or a timeout ends by itself."""
         for _, waits in self._waiting():
             for wait in waits:
-                yield from filter(None, (wait.wake_at, wait.signals and wait.signals.timeout_at))
+                yield from filter(
+                    None, (wait.wake_at, wait.retry_at, wait.signals and wait.signals.timeout_at)
+                )
         yield from (due_at for due_at, _, _ in self._timeouts(now_ms))
 
     def pass_time(self, now_ms: int, until_ms: int) -> None:

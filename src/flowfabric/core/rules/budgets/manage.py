@@ -210,7 +210,7 @@ def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted:
         close_budget(work, budget, exhausted)
-    elif budget.closed_at is not None or budget.largest_wanted or usage.has_waiters:
+    elif budget.closed_at is not None or budget.largest_wanted or usage.has_waiters or budget.per_ms:
         budget.closed_at, budget.closed_dimension = None, ""
         schedule_wake(budget, work.now)
 

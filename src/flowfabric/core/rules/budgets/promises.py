@@ -73,7 +73,7 @@ def note_waiter(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
     """
     promises = {promise.execution_id: promise for promise in live_promises(usage, work.now)}
     is_first = not any(promise.is_waiting for promise in promises.values())
-    lifetime_ms = _lifetime_ms(budget) if stays else PROMISE_MS
+    lifetime_ms = _staying_ms(budget) if stays else PROMISE_MS
     if not _may_keep_room(budget, usage, wanted):
         promises.pop(wanted.execution_id, None)
     elif wanted.execution_id in promises or ((stays or is_first) and len(promises) < PROMISES_MAX):
@@ -82,11 +82,11 @@ def note_waiter(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
     check_at = next_check_at(budget, usage, work.now, has_waiters=True)
     if check_at is not None and (budget.waking_at is None or check_at < budget.waking_at):
         schedule_wake(work.edit(budget), check_at)
-    return work.now + (PROMISE_MS // 2 if stays else min(budget.per_ms, RECHECK_MS))
+    return work.now + (lifetime_ms // 2 if stays else min(budget.per_ms, RECHECK_MS))
 
 
 def use_promise(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> None:
-    """End the promise that a granted reservation has used. ``usage`` must be an editable copy."""
+    """End the promise that a reservation has used or given up. ``usage`` must be an editable copy."""
     before = live_promises(usage, work.now)
     if budget.per_ms:
         after = [promise for promise in before if promise.execution_id != wanted.execution_id]
@@ -133,7 +133,7 @@ def offer_room(work: Work, args: OfferRoomArgs) -> RoomOffered:
     usage = get_usage(work, budget)
     offer = _offer_in_order if budget.per_ms else _offer_to_any
     chosen, promises, is_full = offer(budget, usage, args.waiters, work.now)
-    soon = work.now + _lifetime_ms(budget)
+    soon = work.now + _staying_ms(budget)
     promises = tuple(
         replace(one, until=min(one.until, soon)) if one.execution_id in args.absent else one
         for one in promises
@@ -162,7 +162,9 @@ def _offer_in_order(
         elif execution_id not in promises and (is_full or len(promises) >= PROMISES_MAX):
             is_full = True
         elif has_room:
-            promises[execution_id] = _promise(wanted, now + _lifetime_ms(budget), is_waiting=False)
+            # Its other budgets may make it wait again, and it would never find room in all at once.
+            until = now + PROMISE_MS + (RECHECK_MS if wanted.follows_others else 0)
+            promises[execution_id] = _promise(wanted, until, is_waiting=False)
             chosen.append(execution_id)
         else:
             is_full, known = True, promises.get(execution_id)
@@ -223,9 +225,9 @@ def _may_keep_room(budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> bo
     )
 
 
-def _lifetime_ms(budget: Budget) -> int:
-    """Return the length of a promise with ``per``: two expiries, so that two budgets' promises overlap."""
-    return min(max(PROMISE_MS, 2 * slice_ms(budget)), RECHECK_MS)
+def _staying_ms(budget: Budget) -> int:
+    """Return the length of a promise that an execution renews from its worker, less often in long windows."""
+    return min(max(PROMISE_MS, slice_ms(budget)), RECHECK_MS)
 
 
 def _promise(wanted: RoomWanted, until: int, *, is_waiting: bool) -> RoomPromise:

@@ -27,6 +27,7 @@ from flowfabric.contracts.spending import (
     SettleUsageResult,
     UsageCounted,
     UsageSettled,
+    WantedAmount,
 )
 from flowfabric.core.commands import LapseReservationsArgs, RoomWanted, Settled
 from flowfabric.core.records import (
@@ -294,7 +295,9 @@ def _refuse(
     retry_at, held_until = None, budget.hold_end(work.now)
     if budget.per_ms and action is OnHardLimit.PAUSE:
         retry_at = note_waiter(work, budget, usage, request, stays=args.keeps_worker)
-    elif held_until is None or too_large:
+    elif budget.per_ms and usage.promises:
+        use_promise(work, budget, usage, request)
+    if retry_at is None and (held_until is None or too_large):
         report = Report(budget, request.execution_id, wanted)
         (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
     (enclosing.note_wait if action is OnHardLimit.PAUSE else enclosing.note_answer)(usage)
@@ -303,6 +306,7 @@ def _refuse(
         work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
     # A wait that may turn into a deadlock or a cancellation is decided anew once its one dimension fits.
     waits_for_all = action is policy is OnHardLimit.PAUSE and not request.is_nested
+    others = sorted(wanted.keys() - {dimension}) if waits_for_all else []
     return OverLimit(
         name=budget.name or budget.budget_id,
         dimension=dimension,
@@ -310,7 +314,7 @@ def _refuse(
         hard_limit=budget.hard_limits.get(dimension, 0),
         on_hard_limit=action,
         held=held.get(dimension, 0) if may_wait and amount and not too_large else 0,
-        other_amounts=tuple(sorted(one for one in wanted.items() if waits_for_all and one[0] != dimension)),
+        other_amounts=tuple(WantedAmount(dimension=name, amount=wanted[name]) for name in others),
         is_nested=request.is_nested,
         retry_at=retry_at,
         held_until=None if too_large or deadlocked else held_until,

@@ -1,0 +1,148 @@
+"""Every budget wakes its runs only as they fit, tenants in turn, and otherwise in order."""
+
+import pytest
+
+from flowfabric import FlowFabric, Task
+from flowfabric.audit import audit
+from flowfabric.contracts.blocking import PauseExecutionArgs
+from flowfabric.testing import simulate
+
+ff = FlowFabric("memory://")
+calls = []
+starts = []
+
+PERIODS = pytest.mark.parametrize("period", [{"per": 60}, {"reset_every": 60}], ids=["per", "reset"])
+# A budget that is spent exactly closes, so later runs wait at their claim instead of in their handler.
+LIMITS = pytest.mark.parametrize("tokens", [200, 250], ids=["spent exactly", "not spent"])
+
+
+@pytest.fixture
+async def sim(ff_store_url):
+    calls.clear()
+    starts.clear()
+    async with simulate(ff, url=ff_store_url) as simulation:
+        yield simulation
+        await simulation.settle()
+        assert (await audit(ff.engine)).violations == ()
+
+
+async def call(task, name, tokens):
+    async with task.reserve(tokens=tokens):
+        calls.append(name)
+
+
+@ff.handler(budgets=["model"])
+async def ask(task: Task, name: str, tokens: int = 100, pause: float = 0) -> None:
+    starts.append(name)
+    if pause:
+        await task.sleep(pause)
+    await task.step("call", call, task, name, tokens)
+
+
+@ff.handler(budgets=["model"])
+async def spends_nothing(name: str) -> None:
+    starts.append(name)
+
+
+async def submit_in_order(sim, names, tokens=100, **options):
+    for name in names:
+        await ff.submit(ask.bind(name, tokens), **options)
+        await sim.advance(0.01)
+
+
+async def minutes(sim, count):
+    """Return the calls of each of the next minutes."""
+    served = []
+    for _ in range(count):
+        calls.clear()
+        await sim.advance(60)
+        served.append("".join(sorted(calls)))
+    return served
+
+
+@PERIODS
+@LIMITS
+async def test_runs_are_woken_in_order_and_only_as_they_fit(sim, period, tokens):
+    await ff.create_budget("model", hard={"tokens": tokens}, on_hard_limit="pause", **period)
+    await submit_in_order(sim, "abcdefghij")
+    starts.clear()
+    assert await minutes(sim, 4) == ["cd", "ef", "gh", "ij"]
+    assert sorted(starts) == list("cdefghij")
+
+
+@PERIODS
+@LIMITS
+async def test_tenants_take_turns(sim, period, tokens):
+    await ff.create_budget("model", hard={"tokens": tokens}, on_hard_limit="pause", **period)
+    await submit_in_order(sim, "abcdefgh", tenant="large")
+    await submit_in_order(sim, "xy", tenant="small")
+    assert await minutes(sim, 4) == ["cx", "dy", "ef", "gh"]
+
+
+@PERIODS
+async def test_runs_without_a_tenant_have_a_turn_too(sim, period):
+    await ff.create_budget("model", hard={"tokens": 250}, on_hard_limit="pause", **period)
+    await submit_in_order(sim, "abcdef", tenant="large")
+    await submit_in_order(sim, "xy")
+    assert await minutes(sim, 3) == ["cx", "dy", "ef"]
+
+
+@PERIODS
+async def test_the_start_of_the_wait_decides_and_not_the_age_of_the_run(sim, period):
+    await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    await ff.submit(ask.bind("z", pause=10))
+    await submit_in_order(sim, "abc")
+    await sim.advance(20)
+    assert await minutes(sim, 3) == ["b", "c", "z"]
+
+
+@pytest.mark.parametrize(
+    ("period", "served"), [({"per": 60}, ["b", "c", "d"]), ({"reset_every": 60}, ["bd", "c", ""])]
+)
+async def test_a_run_that_does_not_fit_is_passed_over_only_without_per(sim, period, served):
+    await ff.create_budget("model", hard={"tokens": 100}, on_hard_limit="pause", **period)
+    for name, tokens in zip("abcd", (90, 60, 90, 30), strict=True):
+        await submit_in_order(sim, name, tokens)
+    assert await minutes(sim, 3) == served
+
+
+async def test_a_small_run_is_found_behind_more_than_a_page_of_large_ones(sim):
+    await ff.create_budget("model", hard={"tokens": 100}, on_hard_limit="pause", reset_every=60)
+    await ff.submit_many(ask, [ask.bind("L", 80)] * 110)
+    await sim.advance(1)
+    await submit_in_order(sim, "s", 20 + 1)
+    await ff.budget("model").change_limits(hard={"tokens": 102})
+    await sim.settle()
+    assert calls == ["L", "s"]
+
+
+@PERIODS
+async def test_a_woken_run_that_no_worker_takes_delays_the_others_only_briefly(sim, period):
+    await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    await submit_in_order(sim, "a")
+    first = await ff.submit(ask.bind("b"))
+    await sim.advance(1)
+    await submit_in_order(sim, "c")
+    await ff.engine.execute(PauseExecutionArgs(execution_id=first.execution_id))
+    await sim.advance(65)
+    assert calls == ["a", "c"]
+
+
+async def test_runs_that_spend_nothing_all_continue_soon_after_a_reset(sim):
+    await ff.create_budget("model", hard={"tokens": 100}, on_hard_limit="pause", reset_every=60)
+    await submit_in_order(sim, "a")
+    starts.clear()
+    await ff.submit_many(spends_nothing, list("uvwxyz"))
+    await sim.advance(65)
+    assert len(starts) == 6
+
+
+@PERIODS
+@pytest.mark.slow
+async def test_a_higher_limit_wakes_a_long_backlog_at_once(sim, period):
+    budget = await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    await ff.submit_many(ask, [ask.bind("a")] * 450)
+    await sim.advance(1)
+    await budget.change_limits(hard={"tokens": 40_000})
+    await sim.advance(1)
+    assert (len(calls), len(starts)) == (400, 450 + 399)
