@@ -784,7 +784,8 @@ def check_budget(
 ) -> Iterator[Finding]:
     """Check that a budget's usage equals the sum of its ledgers.
 
-    Also check that the budget is closed if its usage has reached a hard limit.
+    Also check that the budget is closed if its usage has reached a hard limit, or with ``per``, that its
+    settled usage will expire.
     """
     if usage is None:
         yield "conservation", "the budget's usage record is missing"
@@ -810,6 +811,8 @@ def check_budget(
                     f"{total[name]}"
                 ),
             )
+    if budget.per_ms and budget.next_reset_at is None and Counter(usage.usage) - Counter(usage.reserved):
+        yield "hard_limit", f"the usage of {usage.usage} is not due to expire, although the budget has per"
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted and budget.closed_at is None:
         yield "hard_limit", f"the limit on {exhausted} has been reached, but the budget is still open"

@@ -34,6 +34,7 @@ from tests.kit.conformance.overrides import OverrideConformance  # noqa: E402
 from tests.kit.conformance.protocol import ProtocolConformance  # noqa: E402
 from tests.kit.conformance.quota_keys import QuotaKeyConformance  # noqa: E402
 from tests.kit.conformance.quotas import AdmissionConformance  # noqa: E402
+from tests.kit.conformance.rate_limits import RateLimitConformance  # noqa: E402
 from tests.kit.conformance.retention import RetentionConformance  # noqa: E402
 from tests.kit.conformance.retention_periods import StoredPeriodsConformance  # noqa: E402
 from tests.kit.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
@@ -63,6 +64,7 @@ __all__ = [
     "OverrideConformance",
     "ProtocolConformance",
     "QuotaKeyConformance",
+    "RateLimitConformance",
     "RetentionConformance",
     "RouteBlockerConformance",
     "ScenarioConformance",
@@ -82,6 +84,7 @@ class StoreConformance(
     ScenarioConformance,
     FlowConformance,
     BudgetConformance,
+    RateLimitConformance,
     AdmissionConformance,
     QuotaKeyConformance,
     StoppingConformance,

@@ -18,10 +18,10 @@ from flowfabric.core.commands import (
     Settled,
 )
 from flowfabric.core.indexes import ATTACHED, WAITING, WANTED, budget_turn_row, index_scope
-from flowfabric.core.records import Budget, BudgetUsage, Execution
+from flowfabric.core.records import Budget, BudgetUsage, Execution, key_for
 from flowfabric.core.rules.budgets.promises import lacking_dimensions
-from flowfabric.engine.claims.tenants import Turn, in_turns, verified
-from flowfabric.engine.operations.lists import Row, load_all, load_one, members
+from flowfabric.engine.claims.tenants import Turn, in_turns, load_readable, verified
+from flowfabric.engine.operations.lists import Row, load_one, members
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.waking import ACTOR, any_failed, execute_one, unblock_waiters
 from flowfabric.engine.outages import is_locked
@@ -95,8 +95,7 @@ class _Waker:
         # These rows reach past the executions that were passed over, and those to which 0.2.0 gave no turn.
         while not self._is_full and len(self.results) < PAGE:
             ids = [one for one in members(await self._fitting_rows(PAGE)) if one not in self._offered]
-            by_id = {one.execution_id: one for one in await load_all(self._engine.store, Execution, ids)}
-            if not await self._offer([by_id[one] for one in dict.fromkeys(ids) if one in by_id]):
+            if not await self._offer((await self._load(ids)).values()):
                 break
 
     async def has_waiters(self) -> bool:
@@ -112,7 +111,7 @@ class _Waker:
         """Serve the executions for which room is being kept, and if they fit, the next ones in turn."""
         engine, budget, usage = self._engine, self._budget, self._usage
         ids = [promise.execution_id for promise in usage.promises if promise.is_waiting]
-        loaded = {one.execution_id: one for one in await load_all(engine.store, Execution, ids)}
+        loaded = await self._load(ids)
         first = {one: wanted for one in ids if one in loaded and (wanted := self._wanted(loaded[one]))}
         absent, now = tuple(one for one in ids if one not in first), await engine.store.now()
         executions = [loaded[one] for one in first]
@@ -151,6 +150,13 @@ class _Waker:
         rows = [(0, execution_id) for execution_id in offered.execution_ids]
         self.results += await unblock_waiters(self._engine, rows, self._budget.budget_id)
         return offered.execution_ids
+
+    async def _load(self, ids: list[str]) -> dict[str, Execution]:
+        """Load executions in order. One that is damaged is left out, so that it keeps no other waiting."""
+        keys = list(dict.fromkeys(key_for(Execution, execution_id) for execution_id in ids))
+        loaded = await load_readable(self._engine.store, keys)
+        records = (loaded[key][1] for key in keys if key in loaded)
+        return {record.execution_id: record for record in records if isinstance(record, Execution)}
 
     def _wanted(self, execution: Execution) -> RoomWanted | None:
         """Return what an execution waits for in this budget: of several calls, a nested or the smallest."""
