@@ -158,6 +158,13 @@ class Rig:
             require(time.monotonic() < end, f"waited {PATIENCE_S} s for {goal}")
             time.sleep(pause_s)
 
+    def kill(self, process: Process) -> None:
+        """Kill a process, as a crash would."""
+        child = next(child for child in self._children if child.pid == process.pid)
+        self._children.remove(child)
+        child.kill()
+        child.wait()
+
     def servers_s(self) -> float:
         """Return the processor time of the store's server and of FlowFabric's server so far."""
         return _trees_s(self._servers)
