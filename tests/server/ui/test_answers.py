@@ -9,9 +9,9 @@ from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.server import Role, ServerOptions, entry_for, verdicts
 from tests.server.shop import address_of
+from tests.server.ui.discount import Discount
 from tests.server.ui.html_forms import open_form
 from tests.server.ui.reading import read, text
-from tests.server.ui.test_timeline_answers import Discount
 
 ROLES = {
     "ana": [Role.OPERATOR],

@@ -1,11 +1,10 @@
 """The rows of an execution's timeline, for handlers in a simulation."""
 
 import asyncio
-import html
 import logging
 import re
 from contextlib import suppress
-from typing import NamedTuple
+from functools import partial
 
 import pytest
 
@@ -16,6 +15,7 @@ from flowfabric.core.records import JournalRecord, kind_of
 from flowfabric.server import Role, ServerOptions, entry_for
 from tests.server.links import PUBLIC, held
 from tests.server.shop import address_of
+from tests.server.ui.timeline_page import open_timeline, plain
 from tests.support.simulations import everywhere
 from tests.support.step_names import every_name
 
@@ -23,45 +23,6 @@ log = logging.getLogger(__name__)
 log.setLevel(logging.INFO)
 
 DAY_S = 86_400
-
-
-class Line(NamedTuple):
-    text: str
-    length: str
-    select: str
-    toggle: str | None
-
-
-def plain(markup):
-    return " ".join(html.unescape(re.sub("<[^>]*>", " ", markup)).split())
-
-
-class Page:
-    def __init__(self, markup):
-        self.markup, self.lines = markup, []
-        for depth, body in re.findall(
-            r'<li id="r-\w+" class="depth-(\d)(.*?)</span>\s*</div>', markup, re.DOTALL
-        ):
-            select, caption = re.search(
-                r'class="row" data-in-place href="(.*?)".*?>(.*?)</a>', body, re.DOTALL
-            ).groups()
-            toggle = re.search(r'class="toggle" data-in-place href="(.*?)"', body)
-            text, length = "  " * int(depth) + plain(caption), body.rpartition(">")[2]
-            self.lines.append(Line(text, length, html.unescape(select), toggle and html.unescape(toggle[1])))
-
-    @property
-    def rows(self):
-        return [line.text for line in self.lines[1:]]
-
-    def __getitem__(self, start):
-        return next(line for line in self.lines if line.text.strip().startswith(start))
-
-    @property
-    def selection(self):
-        return plain(re.search(r'id="selection">(.*?)Zoom to this row', self.markup, re.DOTALL)[1])
-
-    def link(self, label):
-        return html.unescape(re.search(rf'href="([^"]*)">{label}', self.markup)[1])
 
 
 @pytest.fixture
@@ -87,12 +48,7 @@ def engine(sim):
 
 @pytest.fixture
 def visit(client):
-    async def visit(target):
-        response = await client.get(target if isinstance(target, str) else address_of(target))
-        assert response.status_code == 200, response.text
-        return Page(response.text)
-
-    return visit
+    return partial(open_timeline, client)
 
 
 @pytest.fixture

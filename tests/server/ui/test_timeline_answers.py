@@ -1,29 +1,41 @@
 """The timeline shows what each person saw and answered, and whether it counted."""
 
 from contextlib import suppress
+from functools import partial
 
-import pydantic
 import pytest
 
-from flowfabric import Fatal, SignalTimeout, Task
+from flowfabric import Fatal, FlowFabric, SignalTimeout, Task
 from flowfabric.server.ui.timeline import story
 from tests.server.shop import address_of
+from tests.server.ui.discount import Discount
 from tests.server.ui.reading import read, text
-from tests.server.ui.test_timeline import engine, ff, start, visit  # noqa: F401 - fixtures
-
-# ruff: noqa: F811 - the fixtures above are parameters
+from tests.server.ui.timeline_page import open_timeline
 
 
-class Discount(pydantic.BaseModel):
-    approved: bool
-    percent: int = 0
+@pytest.fixture
+def ff():
+    return FlowFabric("memory://", namespace="shop")
 
-    @pydantic.field_validator("percent")
-    @classmethod
-    def is_modest(cls, percent):
-        if percent > 50:
-            raise ValueError("too generous")
-        return percent
+
+@pytest.fixture
+def engine(sim):
+    return sim.engine
+
+
+@pytest.fixture
+def visit(client):
+    return partial(open_timeline, client)
+
+
+@pytest.fixture
+def start(ff, sim):
+    async def start(function, **options):
+        run = await ff.submit(ff.handler(**options)(function))
+        await sim.settle()
+        return run
+
+    return start
 
 
 def pay(cents: int):
