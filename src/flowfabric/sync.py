@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import datetime
     from types import FrameType
+    from uuid import UUID
 
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.client.approvals import OpenApproval
@@ -379,6 +380,7 @@ class FlowFabric(HandlerRegistry):
         idempotency_key: str | None = None,
         held_back: bool = False,
         failing: bool = False,
+        tenant: str | int | UUID | None = None,
     ) -> Runs:
         """Select the runs that match all the given filters, to iterate over them or to act on them.
 
@@ -398,6 +400,7 @@ class FlowFabric(HandlerRegistry):
             idempotency_key=idempotency_key,
             held_back=held_back,
             failing=failing,
+            tenant=tenant,
         )
         return Runs(self._portal, selection)
 

@@ -379,7 +379,9 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
     }
     fields = {renamed.get(name, name) for name in CreateExecutionArgs.__struct_fields__}
     parts_of_the_policy = {"key_window", "limits", "budgets", "quota", "on_failure"}
-    assert fields - by_the_app == SubmitOptions.__annotations__.keys() - parts_of_the_policy
+    assert fields - by_the_app == SubmitOptions.__annotations__.keys() - parts_of_the_policy - {
+        "tenant"
+    }  # a tag
 
 
 async def test_a_paused_lane_starts_nothing_until_it_is_resumed(app):

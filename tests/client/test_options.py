@@ -57,6 +57,7 @@ EXAMPLES = {
     "key_window": 60,
     "delay": 60,
     "deadline": 600,
+    "tenant": "acme",
     "tags": {"customer": "acme"},
     "policy": ExecutionPolicy(max_replay_count=3),
     "budgets": ["monthly"],

@@ -21,7 +21,7 @@ from flowfabric import SyncTask, sync
 from flowfabric.codec import Offload, Unencodable
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import CodecUnavailable, InvalidInput, StoreUnusable
-from flowfabric.integrations.django import FlowFabricBackend, backend
+from flowfabric.integrations.django import FlowFabricBackend, backend, submit
 from flowfabric.testing import simulate
 from tests.integrations.django_project import configure, ff, tenant
 
@@ -32,6 +32,11 @@ tasks = import_module("django.tasks" if django.VERSION >= (6, 0) else "django_ta
 
 def current_tenant():
     return tenant.get(None)
+
+
+def enqueue_division():
+    with transaction.atomic():
+        return tasks.task(divide).enqueue(1, by=1).id
 
 
 def divide(a, *, by):
@@ -278,6 +283,16 @@ def test_a_task_carries_the_values_of_its_enqueue_and_not_of_the_commit():
     tenant.reset(token)
     finish(without, carrying)
     assert (without.return_value, carrying.return_value) == (None, "acme")
+
+
+def test_a_task_inherits_the_tenant_of_the_run_that_enqueues_it():
+    task = tasks.task(enqueue_division)
+    tasks.task(divide)
+    with ff:
+        run = submit(task.module_path, {"args": [], "kwargs": {}}, tenant="acme")
+        finish(result := task.get_result(run.execution_id))
+        assert ff.run(result.return_value).view().tenant == "acme"
+        finish(tasks.task(divide).get_result(result.return_value))
 
 
 def test_a_queue_that_no_declaration_names_is_warned_of_once(caplog):

@@ -31,6 +31,7 @@ SEPARATING = {
     "limits": {"tokens": 5},
     "quota": "other",
     "quota_key": "acme",
+    "tenant": "acme",
     "lock": "other",
     "overlap": Batch(9, within=1),
     "on_failure": "hook",

@@ -26,6 +26,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
         "lane": "default",
         "priority": 7,
         "deadline": sim.now + HOUR,
+        "tenant": "acme",
         "tags": {"team.name": "media"},
         "policy": ExecutionPolicy(retry_policy=RetryPolicy(max_retries=2)),
         "budgets": ["team"],

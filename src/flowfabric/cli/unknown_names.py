@@ -17,6 +17,7 @@ from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclaratio
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
 from flowfabric.contracts.spending import ListBudgetsArgs
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.contracts.workers import ListWorkersArgs, WorkerInfo
 from flowfabric.errors import FlowFabricError
 from flowfabric.util.constants import DEFAULT_LANE
@@ -97,7 +98,8 @@ async def warn_of_unmatched(engine: AnyEngine, namespace: str, selection: Execut
         f"has the parent {selection.parent_id}": ExecutionFilter(parent_id=selection.parent_id),
     }
     for key, value in selection.tags.items():
-        conditions[f"has the tag {f'{key}={value}'!r}"] = ExecutionFilter(tags={key: value})
+        clause = f"has the tenant {value!r}" if key == TENANT_TAG else f"has the tag {f'{key}={value}'!r}"
+        conditions[clause] = ExecutionFilter(tags={key: value})
     with suppress(FlowFabricError):
         for clause, condition in conditions.items():
             if condition != ExecutionFilter() and await is_unused(condition):

@@ -21,6 +21,7 @@ from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.spending import SumCostsArgs
+from flowfabric.contracts.tenants import tags_to_match
 from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
@@ -253,6 +254,7 @@ def execution_filter(
     tags: Mapping[str, str] | None,
     since: datetime | timedelta | float | None,
     until: datetime | timedelta | float | None = None,
+    tenant: object = None,
     **conditions: Any,
 ) -> ExecutionFilter:
     """Build an execution filter from the arguments of ``FlowFabric.runs``.
@@ -266,7 +268,7 @@ def execution_filter(
         conditions["since"] = since_text(since)
     if until is not None:
         conditions["until"] = since_text(until, "until")
-    selection = ExecutionFilter(tags=dict(tags or {}), **conditions)
+    selection = ExecutionFilter(tags=tags_to_match(tags or {}, tenant), **conditions)
     check(ListExecutionSummariesArgs(filter=selection))
     selection.at(0)
     return selection

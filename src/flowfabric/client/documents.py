@@ -33,6 +33,7 @@ class RunSummary(msgspec.Struct, kw_only=True):
     kind: str
     public_state: PublicState
     idempotency_key: str | None
+    tenant: str | None
     tags: dict[str, str]
     created_at: int
     completed_at: int | None

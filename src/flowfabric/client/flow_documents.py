@@ -22,8 +22,10 @@ import msgspec
 from flowfabric.client.documents import NO_VALUE, given_call, given_json
 from flowfabric.client.flows import Flow, Join, Member, all_of, any_of, quorum
 from flowfabric.client.options import document_values, submit_options
+from flowfabric.client.submissions import named_tenant
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
 from flowfabric.contracts.member_errors import name_member, with_member
+from flowfabric.contracts.tenants import tenant_name
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -63,6 +65,7 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
     places: int | None = None
+    tenant: str | None = None
 
     @property
     def upstreams(self) -> list[str]:
@@ -77,6 +80,8 @@ class FlowDocument(msgspec.Struct, forbid_unknown_fields=True):
 
     kind: str
     members: dict[str, MemberDocument]
+    tenant: str | None = None
+    """The tenant of the members that name none."""
 
 
 class _RawMembers(msgspec.Struct):
@@ -128,16 +133,18 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
         raise ValueError(f"a flow has at most {MEMBERS_PER_REQUEST_MAX:,} members in one document")
     if sum(len(member.upstreams) for member in document.members.values()) > EDGES_PER_REQUEST_MAX:
         raise ValueError(f"a flow has at most {EDGES_PER_REQUEST_MAX:,} edges in one document")
-    flow = Flow(document.kind)
+    flow, tenant = Flow(document.kind), tenant_name(document.tenant)
     for name in _in_order(document.members):
         member = document.members[name]
         try:
+            options = submit_options(document_values(member, "member") | {"creator": creator})
+            options["tenant"] = named_tenant(options) or tenant
             flow.add(
                 member.kind,
                 given_call(given_json(member.input), member.arguments),
                 after=_join(member, flow.members),
                 name=name,
-                **submit_options(document_values(member, "member") | {"creator": creator}),
+                **options,
             )
         except InvalidInput as error:
             name_member(error, name)

@@ -34,7 +34,7 @@ from flowfabric.client.run_calls import (
 )
 from flowfabric.client.runs import ENDED as RUN_ENDED
 from flowfabric.client.runs import SAFETY_POLL_MS, Run, result_of
-from flowfabric.client.submissions import Submissions, SubmitOptions, require_options
+from flowfabric.client.submissions import Submissions, SubmitOptions, named_tenant, require_options
 from flowfabric.client.timeouts import result_timeout
 from flowfabric.contracts.flows import (
     AllOfEdges,
@@ -64,6 +64,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.tenants import tenant_name
 from flowfabric.core.flow_failures import failed_members
 from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
@@ -351,16 +352,23 @@ class Flow:
                 return name
 
     async def submit(
-        self, engine: Callable[[], AnyEngine], submissions: Submissions, idempotency_key: str | None
+        self,
+        engine: Callable[[], AnyEngine],
+        submissions: Submissions,
+        idempotency_key: str | None,
+        tenant: object = None,
     ) -> FlowRun:
         """Submit this flow; see ``FlowFabric.submit_flow``."""
+        tenant = tenant_name(tenant)
         if (calls := handler_calls()) is None:
-            command, ids = await self.command(engine(), submissions, idempotency_key)
+            command, ids = await self.command(engine(), submissions, idempotency_key, tenant=tenant)
             return self.run(engine, submissions, await engine().execute(command), ids)
 
         async def create(sender: Sender) -> SubmitFlowResult:
             own_id = None if idempotency_key else sender.uuid()
-            command, ids = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
+            command, ids = await self.command(
+                sender, submissions, idempotency_key, flow_id=own_id, tenant=tenant
+            )
             members = (
                 msgspec.structs.replace(
                     with_input_digest(member, part.value), origin=_member_id(sender.uuid(), name)
@@ -388,8 +396,11 @@ class Flow:
         idempotency_key: str | None = None,
         *,
         flow_id: str | None = None,
+        tenant: object = None,
     ) -> tuple[SubmitFlowArgs, dict[str, str]]:
         """Return the command that submits this flow, and the members' run ids by name.
+
+        ``tenant`` applies to the members that name none.
 
         Raises:
             InvalidInput: the flow has no members, or too many members or edges.
@@ -397,6 +408,7 @@ class Flow:
         """
         if idempotency_key is not None:
             require(idempotency_key, IdempotencyKey, "idempotency_key", "a str of 256 characters at most")
+        of_flow = tenant_name(tenant)
         needs_stable_ids = bool(idempotency_key or flow_id)
         flow_id = flow_id or _flow_id(submissions.namespace, idempotency_key)
         clock = _FrozenClock(clock)
@@ -409,6 +421,7 @@ class Flow:
             options = SubmitOptions(
                 **{**part.options, "execution_id": ids[part.member.name], "overlap": "queue"}
             )
+            options["tenant"] = named_tenant(options) or of_flow
             try:
                 executions += await submissions.creations(clock, part.member.handler, [part.value], options)
             except InvalidInput as error:

@@ -31,7 +31,7 @@ from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.failing import RunNowArgs
-from flowfabric.contracts.forks import ForkExecutionArgs
+from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
 from flowfabric.contracts.ids import Amount, Name
 from flowfabric.contracts.logs import LogsPage
 from flowfabric.contracts.notes import ReadNotesArgs
@@ -43,6 +43,7 @@ from flowfabric.contracts.states import PublicState, WaitpointState
 from flowfabric.contracts.steps import RecordedStep, StepOrder
 from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFramesArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
+from flowfabric.contracts.tenants import tenant_name
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
@@ -304,6 +305,7 @@ class Run(Generic[T]):
         input: Any = None,  # noqa: A002 - the name that submit uses
         lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
         quota_key: str | None = None,
+        tenant: str | int | UUID | None = None,
         trust_journal: bool = False,
     ) -> None:
         """Replay a run that has ended, with the same id, idempotency key and parent.
@@ -321,6 +323,7 @@ class Run(Generic[T]):
                 old one; an empty name leaves the choice to the handler.
             quota_key: the quota key for the new input. By default the handler computes it, or the old one
                 stays.
+            tenant: another tenant for the run, and for the runs that it submits from now on.
             trust_journal: keep the journal although a compensation gets other arguments, or the lock or its
                 state has changed.
 
@@ -336,6 +339,7 @@ class Run(Generic[T]):
             keep_journal=keep_journal,
             limits=amounts(limits, "limits") or None,
             quota_key=quota_key,
+            tenant=tenant_name(tenant),
             trust_journal=trust_journal,
             **correction,
         )
@@ -364,6 +368,7 @@ class Run(Generic[T]):
         input: Any = None,  # noqa: A002 - the name that submit uses
         lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
         quota_key: str | None = None,
+        tenant: str | int | UUID | None = None,
         trust_journal: bool = False,
     ) -> Run[T]:
         """Submit a copy of this run that continues from a step. This run is not changed.
@@ -376,6 +381,7 @@ class Run(Generic[T]):
                 old one; an empty name leaves the choice to the handler.
             quota_key: the quota key for the new input. By default the handler computes it, or the old one
                 stays.
+            tenant: the copy's tenant. Defaults to this run's tenant.
             trust_journal: keep the journal although a compensation gets other arguments, or the lock or its
                 state has changed.
 
@@ -389,10 +395,16 @@ class Run(Generic[T]):
             execution_id=await self._id(),
             step=step,
             quota_key=quota_key,
+            tenant=tenant_name(tenant),
             trust_journal=trust_journal,
             **correction,
         )
-        forked = await send(self._sender, ("run.fork", fork.execution_id, step), fork)
+        # Without a tenant, the call must have the fingerprint that 0.2.0 has journalled.
+        arguments = (msgspec.structs.replace(fork, tenant=fork.tenant or msgspec.UNSET),)
+        name = "run.fork", fork.execution_id, step
+        forked: ExecutionForked = await journalled(
+            self._sender, name, lambda sender: sender.execute(fork), ExecutionForked, arguments
+        )
         return Run(
             self._engine_now,
             forked.execution_id,

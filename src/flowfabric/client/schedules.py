@@ -27,6 +27,7 @@ from flowfabric.contracts.schedules import (
     ScheduleTiming,
     TriggerScheduleArgs,
 )
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.cron import for_display, local_time
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
@@ -267,7 +268,8 @@ async def schedule_creation(
     require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")
     submissions = Submissions({}, namespace, variables=carried)
     [submission] = await submissions.creations(clock, handler, [value], {**options, "delay": None})
-    from_context = sorted(submission.tags.keys() - (options.get("tags") or {}).keys())
+    given = {*(options.get("tags") or ()), *(() if submission.inherits_tenant else (TENANT_TAG,))}
+    from_context = sorted(submission.tags.keys() - given)
     submission = replace(
         submission,
         carried_tags=tuple(from_context),

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.suspensions import *
     from flowfabric.contracts.tags import *
     from flowfabric.contracts.tallies import *
+    from flowfabric.contracts.tenants import *
     from flowfabric.contracts.waivers import *
     from flowfabric.contracts.workers import *
 else:
@@ -80,8 +81,9 @@ else:
 
     _INTERNAL: Final = frozenset({
         "Detail", "EventsLimit", "FrozenMeta", "Lanes", "NewExecutions", "PayloadSchema", "Result",
-        "STATE_GROUPS", "TRACE_TAGS", "Tag", "WorkerTtlMs", "family_of", "hyphenate", "minted_at_ms",
-        "normal_word", "parse_state", "plain_text", "state_condition", "state_word",
+        "STATE_GROUPS", "TRACE_TAGS", "Tag", "WorkerTtlMs", "count_tags", "family_of", "hyphenate",
+        "minted_at_ms", "normal_word", "parse_state", "plain_text", "require_run_tags", "state_condition",
+        "state_word", "tags_to_match", "tenant_name", "tenant_of",
     })  # fmt: skip
     """Internal names that subject modules define but that are left out of ``__all__``."""
 

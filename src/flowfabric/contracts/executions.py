@@ -32,8 +32,8 @@ from flowfabric.contracts.ids import (
     PrefixedTagKey,
     PrefixedTags,
     Priority,
+    RunTags,
     TagKey,
-    Tags,
     TagValue,
     Text,
     TimestampMs,
@@ -46,6 +46,7 @@ from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.states import LifecyclePhase, PublicState
+from flowfabric.contracts.tenants import TENANT_TAG, require_run_tags
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
@@ -99,14 +100,14 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     priority: Priority
     creator_identity: OptionalName
     idempotency_key: IdempotencyKey | None = None
-    tags: Tags = msgspec.field(default_factory=dict)
+    tags: RunTags = msgspec.field(default_factory=dict)
     policy: ExecutionPolicy | None = None
     delay_until: TimestampMs | None = None
     execution_deadline_at: TimestampMs | None = None
     partition_id: PartitionIndex | None = None
     now: TimestampMs | None = None
     quota_key: OptionalName | None = None
-    """A key, such as a tenant id.
+    """A key, such as a customer id.
 
     The run's quota policy enforces its limits separately for each key.
     """
@@ -134,7 +135,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     With any action but ``queue``, the result may name another id than ``execution_id``.
     """
     carried_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
-    """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
+    """The tags, such as a user, whose values must be equal for ``overlap`` to return another execution."""
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution.
 
@@ -182,8 +183,15 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
         """Whether the submission does anything but queue for its lock."""
         return self.overlap is not None and self.overlap.action is not OverlapAction.QUEUE
 
+    @property
+    def inherits_tenant(self) -> bool:
+        """Whether the tenant comes from the submitting run, and so is no part of the submission's content."""
+        return TENANT_TAG in self.uncompared_tags
+
     def validate(self) -> None:
-        """Check the required capabilities and the overlap policy."""
+        """Check the tags, the required capabilities and the overlap policy."""
+        if self.tags:
+            require_run_tags(self.tags)
         if self.overlap is not None:
             self.overlap.validate()
         if self.policy is not None and self.policy.routing_requirements is not None:
@@ -529,6 +537,8 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     """The handler's lock for the new input, if the caller can compute it. Otherwise a worker does."""
     input_binding: InputBinding | None = None
     """The parameters for which the caller has checked the new input, if it has the handler."""
+    tenant: Name | None = None
+    """The tenant that the run belongs to from now on. By default it keeps its tenant."""
 
     def validate(self) -> None:
         """Reject a lock or a quota key without an input."""

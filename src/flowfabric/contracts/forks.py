@@ -46,6 +46,8 @@ class ForkExecutionArgs(Command[ExecutionForked]):
     """The handler's lock for the new input, if the caller can compute it. Otherwise a worker does."""
     input_binding: InputBinding | None = None
     """The parameters for which the caller has checked the new input, if it has the handler."""
+    tenant: Name | None = None
+    """The fork's tenant. Defaults to that of the original."""
 
     def validate(self) -> None:
         """Reject a lock or a quota key without an input."""

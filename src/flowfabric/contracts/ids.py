@@ -88,6 +88,8 @@ The prefix names the application that owns the tag.
 """
 TagValue: TypeAlias = Annotated[str, Meta(max_length=TAG_VALUE_CHARS_MAX, pattern=TEXT_PATTERN)]
 Tags: TypeAlias = Annotated[dict[TagKey, TagValue], Meta(max_length=TAGS_MAX)]
+RunTags: TypeAlias = Annotated[dict[TagKey, TagValue], Meta(max_length=TAGS_MAX + 1)]
+"""The tags of a submission: up to 64, and the one that names its tenant."""
 PrefixedTags: TypeAlias = Annotated[dict[PrefixedTagKey, TagValue], Meta(max_length=TAGS_MAX)]
 Capabilities: TypeAlias = frozenset[str]
 Places: TypeAlias = Annotated[int, Meta(ge=1, le=PLACES_MAX)]

@@ -31,6 +31,7 @@ from flowfabric.contracts.limits import EXEC_CORE_FIELDS_MAX, EXPIRED_LEASES_PAG
 from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.states import BlockingReason, PublicState, StateVector
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.contracts.words import promote_to_word
 
 _PAGE = 50
@@ -77,6 +78,11 @@ class ExecutionSnapshot(Value):
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     required_capabilities: tuple[str, ...] = ()
     """The capabilities that a worker needs in order to claim the run."""
+
+    @property
+    def tenant(self) -> str | None:
+        """The tenant that the run belongs to, or None."""
+        return tenant_of(self.tags)
 
     def __post_init__(self) -> None:
         promote_to_word(self, "blocking_reason", BlockingReason)
@@ -249,6 +255,11 @@ class ExecutionSummary(Value):
     """The first names of the shielded steps whose effects the run may have left at its end."""
     paused: bool = False
     """Whether an operator has paused the run."""
+
+    @property
+    def tenant(self) -> str | None:
+        """The tenant that the run belongs to, or None."""
+        return tenant_of(self.tags)
 
 
 class FindIdsArgs(Command[tuple[ExecutionId, ...]]):

@@ -12,6 +12,7 @@ from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import RunningStep
+from flowfabric.contracts.tenants import tenant_of
 
 
 class RunView(Value):
@@ -58,6 +59,11 @@ class RunView(Value):
     """The parameters for which the input was accepted. None if they were not recorded."""
     failing: FailingTry | None = None
     """The error and the next try, while a step, a compensation or the handler is being retried."""
+
+    @property
+    def tenant(self) -> str | None:
+        """The tenant that the run belongs to, or None."""
+        return tenant_of(self.tags)
 
 
 class ReadRunArgs(Command[RunView]):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.filters import digest
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
 from flowfabric.core.records import OverlapUse
@@ -35,6 +36,7 @@ def options_digest(args: CreateExecutionArgs) -> str:
     Start times and deadlines need only be close to each other, so the rule compares them itself.
     """
     policy = resolve_names(args.policy, args.namespace) or ExecutionPolicy()
+    is_batch = args.overlap is not None and args.overlap.action is OverlapAction.BATCH
     options = (
         args.lane_id,
         args.priority or policy.priority,
@@ -42,6 +44,8 @@ def options_digest(args: CreateExecutionArgs) -> str:
         args.quota_key or "",
         args.overlap,
         args.execution_deadline_at is None,
+        # Each tenant has its own open batch. Debounced runs share one order, so their rule compares tenants.
+        *([tenant] if is_batch and (tenant := tenant_of(args.tags)) else []),
     )
     return digest(msgspec.json.encode(options, order="deterministic").decode())
 

@@ -14,6 +14,7 @@ from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.ids import TagKey
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
+from flowfabric.contracts.tenants import count_tags
 from flowfabric.errors import InvalidInput
 from flowfabric.util.arguments import refusal, require
 from flowfabric.util.user_warnings import warn
@@ -54,7 +55,7 @@ class CarriedVariables:
 
     def __init__(self, carry: Carry | None = None) -> None:
         if not isinstance(carry, Mapping | None):
-            raise refusal("carry", carry, 'tags with their context variables, such as {"app.tenant": tenant}')
+            raise refusal("carry", carry, 'tags with their context variables, such as {"app.user": user}')
         self.variables: dict[str, ContextVar[Any]] = {}
         self.uncompared: tuple[str, ...] = ()
         for tag, given in (carry or {}).items():
@@ -83,9 +84,9 @@ class CarriedVariables:
                 rule = f"a str in the context variable {variable.name!r}"
                 raise InvalidInput(field="carry", value=type(value).__name__, rule=rule)
             tags[tag] = value
-        if tags and len(tags) + len(explicit) > TAGS_MAX:
+        if tags and (count := len(tags) + count_tags(explicit)) > TAGS_MAX:
             rule = f"at most {TAGS_MAX}, including the carried tags {', '.join(tags)}"
-            raise InvalidInput(field="tags", value=len(tags) + len(explicit), rule=rule)
+            raise InvalidInput(field="tags", value=count, rule=rule)
         return {**tags, **explicit} if tags else explicit
 
     def unset_of(self, tags: Mapping[str, str]) -> dict[str, str]:

@@ -21,6 +21,7 @@ from flowfabric.frameworks.sentry import fork_scopes
 from flowfabric.frameworks.telemetry import flush_telemetry
 from flowfabric.observability.process_logs import SentRecord
 from flowfabric.reruns.sync.contexts import isolated_context
+from flowfabric.reruns.tenants import ProcessTenant
 from flowfabric.task.process_pickling import SentError, dumps
 from flowfabric.task.process_setup import PoolCall, PoolProcess
 from flowfabric.util import platform
@@ -61,7 +62,7 @@ def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list
             # The context variables that imports set must outlast the call, unlike those that the call sets.
             function = _unpickled(request)
             isolated_context().run(_answer, pipe, function, call_context, began_s)
-            PoolCall.is_running, PoolCall.step_key = False, None
+            PoolCall.is_running, PoolCall.step_key, ProcessTenant.name = False, None, None
             del function  # Its arguments may be large.
 
 
@@ -134,7 +135,8 @@ def _answer(
                 if isinstance(function, BaseException):
                     raise function
                 fork_scopes()
-                logs, in_trace, carried, locale, PoolCall.step_key = ForkingPickler.loads(call_context)
+                context = ForkingPickler.loads(call_context)
+                logs, in_trace, carried, locale, PoolCall.step_key, ProcessTenant.name = context
                 PoolCall.is_running, PoolCall.report_wait = True, send
                 django.activate_locale(locale)
                 stack.enter_context(in_trace())

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.cron import scheduled_time
 from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT
 from flowfabric.errors import InvalidInput
@@ -28,6 +29,7 @@ class ProviderTask:
     def __init__(self, claim: ClaimedWork) -> None:
         self.execution_id, self.kind, self.lane = claim.execution_id, claim.execution_kind, claim.lane_id
         self.tags, self.version, self.lock = claim.tags, claim.version, claim.lock
+        self.tenant = tenant_of(claim.tags)
         self.attempt, self.resumed = claim.attempt_index, claim.resumed
         self.idempotency_key = claim.idempotency_key
         self.fence = claim.lease_id, claim.lease_epoch, claim.attempt_id

@@ -41,6 +41,7 @@ DRAWS = {
     "key_window": lambda chance: chance.choice([1, 3]) * DAY,
     "delay": lambda chance: chance.choice([30, 90]),
     "deadline": lambda chance: chance.choice([2, 5]) * DAY,
+    "tenant": lambda chance: chance.choice(["acme", "globex"]),
     "tags": lambda chance: {chance.choice(["customer", "team.name"]): f"t{chance.randrange(10**6)}"},
     "policy": lambda chance: ExecutionPolicy(retry_policy=RetryPolicy(max_retries=chance.randint(4, 6))),
     "budgets": lambda chance: chance.sample(BUDGETS, chance.randint(1, 2)),
@@ -55,7 +56,18 @@ DRAWS = {
     "creator": lambda chance: chance.choice(["ada", "bob"]),
 }
 """A valid random value for each option, as Python spells it."""
-SEPARATING = ("lane", "priority", "policy", "budgets", "limits", "quota", "quota_key", "delay", "deadline")
+SEPARATING = (
+    "lane",
+    "priority",
+    "policy",
+    "budgets",
+    "limits",
+    "quota",
+    "quota_key",
+    "delay",
+    "deadline",
+    "tenant",
+)
 """The options in which submissions must agree to be merged."""
 
 

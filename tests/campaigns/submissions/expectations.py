@@ -31,6 +31,7 @@ def after_submission(case, submission):
         "lock": value_of(options["lock"], call),
         "places": options.get("places", 1),
         "quota_key": quota_key,
+        "tenant": given.get("tenant"),
         "tags": given.get("tags", {}),
         "budgets": sorted(options.get("budgets", ())),
         "lane": options.get("lane", "default"),

@@ -518,3 +518,24 @@ def test_a_list_in_throws_breaks_no_retry(app, ff):
 
     with ff.worker():
         assert ended(job.delay()) == 1
+
+
+def test_a_task_that_a_run_sends_passes_its_tenant_on_through_retries_and_chains(app, ff):
+    attach(app, ff)
+    last = app.define(lambda: None, name="last")
+
+    @app.define(bind=True)
+    def first(self):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        ff.submit("nobody")
+
+    @ff.handler
+    def order(task: SyncTask) -> None:
+        task.step("send", lambda: (first.si() | last.si()).delay().id)
+
+    ff.submit(order, tenant="acme")
+    with ff.worker():
+        block_until(lambda: ff.runs(kind="last", state="completed").count())
+    tenants = {(view.execution_kind, view.tenant) for view in (run.view() for run in ff.runs())}
+    assert tenants == {(kind, "acme") for kind in ("order", "first", "nobody", "last")}

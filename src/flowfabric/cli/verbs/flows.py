@@ -80,7 +80,9 @@ async def _submit(arguments: Namespace) -> int:
         raise UsageError(f"{path} is not a valid flow: {error}. Nothing was submitted.") from error
     async with open_engine(arguments, create=True) as engine:
         submissions = Submissions({}, arguments.namespace)
-        command, ids = await flow.command(engine, submissions, arguments.idempotency_key)
+        command, ids = await flow.command(
+            engine, submissions, arguments.idempotency_key, tenant=arguments.tenant
+        )
         await warn_of_submissions(engine, arguments.namespace, command.executions)
         submitted = flow.run(lambda: engine, submissions, await engine.execute(command), ids)
     document = {"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids}

@@ -14,6 +14,7 @@ from flowfabric.client.text_search import unreadable_note
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState, state_word
+from flowfabric.contracts.tenants import TENANT_TAG, tags_to_match
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
 from flowfabric.util import platform
@@ -101,7 +102,7 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
         kind=arguments.kind,
         lane=arguments.lane,
         reason=arguments.failure,
-        tags=dict(arguments.tag),
+        tags=tags_to_match(dict(arguments.tag), arguments.tenant),
         since=arguments.since,
         until=arguments.until,
         contains=getattr(arguments, "contains", None),
@@ -124,7 +125,10 @@ def shown_filter(selection: ExecutionFilter) -> str:
         ("--state", selection.state and state_word(selection.state)),
         ("--lane", selection.lane),
         ("--failure", selection.reason),
-        *(("--tag", f"{key}={value}") for key, value in selection.tags.items()),
+        *(
+            ("--tenant", value) if key == TENANT_TAG and value else ("--tag", f"{key}={value}")
+            for key, value in selection.tags.items()
+        ),
         ("--since", None if selection.since is None else shown_time(int(selection.since))),
         ("--until", None if selection.until is None else shown_time(int(selection.until))),
         ("--key", selection.idempotency_key),

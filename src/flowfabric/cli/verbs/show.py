@@ -52,6 +52,7 @@ from flowfabric.contracts.spending import Cost, ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import ReadStepsArgs, RunningStep, StepOrder
 from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.instants import shown_time
 from flowfabric.core.payloads.celery_messages import shown_notes, task_call
@@ -281,7 +282,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
     if view.rollback and view.rollback.outcome == "success":
         stage = "on_end functions done"
     tags = dict(report.snapshot.tags)
-    original_id = tags.pop(FORKED_FROM_TAG, None)
+    tenant, original_id = tags.pop(TENANT_TAG, None), tags.pop(FORKED_FROM_TAG, None)
     notes = shown_notes(report.notes, tags) if view.notes_version else None
     return [
         ("run", info.execution_id),
@@ -298,6 +299,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("outcome", plain(vector.terminal_outcome)),
         ("lane", info.lane_id),
         ("namespace", info.namespace),
+        ("tenant", tenant),
         ("priority", info.priority),
         ("capabilities", ", ".join(report.snapshot.required_capabilities)),
         ("tags", ", ".join(f"{key}={value}" for key, value in sorted(tags.items()))),

@@ -173,6 +173,7 @@ class Run(Twin[AsyncRun[T]]):
         input: Any = None,  # noqa: A002 - the name that submit uses
         lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
         quota_key: str | None = None,
+        tenant: str | int | UUID | None = None,
         trust_journal: bool = False,
     ) -> Run[T]:
         """Submit a copy of this run that continues from a step.
@@ -180,7 +181,13 @@ class Run(Twin[AsyncRun[T]]):
         See ``flowfabric.Run.fork``.
         """
         fork = partial(
-            self._inner.fork, step, input=input, lock=lock, quota_key=quota_key, trust_journal=trust_journal
+            self._inner.fork,
+            step,
+            input=input,
+            lock=lock,
+            quota_key=quota_key,
+            tenant=tenant,
+            trust_journal=trust_journal,
         )
         return Run(self._portal, self._portal.call_journalled(fork))
 

@@ -22,6 +22,7 @@ from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.contracts.tenants import TENANT_TAG, count_tags, tenant_of
 from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Execution, in_order
 from flowfabric.core.registry import rule
@@ -79,8 +80,19 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
 
 @rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
-    """Add or replace an execution's tags, even if the execution has ended."""
-    return merge_tags(work, work.execution(args.execution_id), args.tags)
+    """Add or replace an execution's tags, even if the execution has ended.
+
+    Raises:
+        InvalidInput: the execution would have too many tags, or another tenant.
+    """
+    execution = work.execution(args.execution_id)
+    if TENANT_TAG in args.tags and args.tags[TENANT_TAG] != tenant_of(execution.tags):
+        raise errors.InvalidInput(
+            f"The tag {TENANT_TAG} names the run's tenant, and cannot be edited. To give the run another "
+            "tenant, name it in a replay or a fork.",
+            field="tags",
+        )
+    return merge_tags(work, execution, args.tags)
 
 
 @rule(WriteTagsArgs, idempotent=False)
@@ -103,11 +115,14 @@ def write_tags(work: Work, args: WriteTagsArgs) -> TagsSet:
 
 def merge_tags(work: Work, execution: Execution, tags: dict[str, str]) -> TagsSet:
     """Add or replace an execution's tags, or raise ``InvalidInput`` if it would have too many."""
-    merged = in_order({**execution.tags, **tags})
-    if len(merged) > TAGS_MAX:
-        raise errors.InvalidInput(field="tags", value=str(len(merged)), rule=f"at most {TAGS_MAX} in all")
-    execution = work.edit(execution)
-    execution.tags = merged
+    if (count := count_tags(execution.tags | tags)) > TAGS_MAX:
+        raise errors.InvalidInput(field="tags", value=str(count), rule=f"at most {TAGS_MAX} in all")
+    attach_tags(work, work.edit(execution), tags)
+    return TagsSet(count=len(tags))
+
+
+def attach_tags(work: Work, execution: Execution, tags: dict[str, str]) -> None:
+    """Add or replace tags without counting them. ``execution`` must be an editable copy."""
+    execution.tags = in_order({**execution.tags, **tags})
     execution.last_mutation_at = work.now
     publish_tags(work, execution, "attached", tags)
-    return TagsSet(count=len(tags))

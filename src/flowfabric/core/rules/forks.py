@@ -12,6 +12,7 @@ from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
 from flowfabric.contracts.schedules import SCHEDULE_TAG
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.policies import renewed_deadline
@@ -144,6 +145,12 @@ def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
     )
 
 
+def _tags_of_fork(original: Execution, tenant: str | None) -> dict[str, str]:
+    tags = {key: value for key, value in original.tags.items() if key not in TAGS_LEFT_OUT}
+    tags[FORKED_FROM_TAG] = original.execution_id
+    return tags if tenant is None else {**tags, TENANT_TAG: tenant}
+
+
 def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Execution:
     request = args.request
     if request.input_payload is not None:
@@ -169,8 +176,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         )
         if args.keeps_state_change:
             refuse_second_state_change(original, submission.lock)
-    tags = {key: value for key, value in original.tags.items() if key not in TAGS_LEFT_OUT}
-    tags[FORKED_FROM_TAG] = original.execution_id
+    tags = _tags_of_fork(original, request.tenant)
     create_execution(
         work, replace(submission, execution_id=args.fork_id, tags=tags, creator_identity=work.envelope.actor)
     )

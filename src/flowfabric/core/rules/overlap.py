@@ -22,6 +22,7 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import IDEMPOTENCY_WINDOW_MS, PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.commands import NoteJoinedKeyArgs, Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import OVERLAP, SUPERSEDED_BY, digest
 from flowfabric.core.merges import CLOSED, key_window_ms, options_digest, with_key_window, with_tags
@@ -383,7 +384,9 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
     if not _is_unbegun(other):
         return False
     if action is OverlapAction.DEBOUNCE:
-        return _debounce(work, other, use, args)
+        # One lock that the runs of many tenants debounce would otherwise merge nothing.
+        may_merge = args.inherits_tenant or tenant_of(args.tags) == tenant_of(other.tags)
+        return may_merge and _debounce(work, other, use, args)
     return _append(work, other, use, args, items)
 
 

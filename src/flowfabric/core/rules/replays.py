@@ -18,9 +18,11 @@ from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.payloads.celery_messages import is_celery_run
 from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.attributes import attach_tags
 from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.corrections import (
     apply_submission,
@@ -150,6 +152,7 @@ def replay(
         reason=args.reason,
         limits=format_amounts(args.limits) if args.limits else None,
         replaces_input=None if submission is None else 1,
+        tenant=args.tenant,
     )
     return execution
 
@@ -232,8 +235,10 @@ def _refuse_journal(work: Work, execution: Execution, submission: CreateExecutio
 def _correct(
     work: Work, execution: Execution, args: ReplayExecutionArgs, submission: CreateExecutionArgs | None
 ) -> None:
-    """Apply a replay's trust, submission and limits. ``execution`` must be an editable copy."""
+    """Apply a replay's trust, tenant, submission and limits. ``execution`` must be an editable copy."""
     execution.trusts_journal, execution.has_unfit_input = args.trust_journal, False
+    if args.tenant is not None:
+        attach_tags(work, execution, {TENANT_TAG: args.tenant})
     if submission is not None:
         execution.has_unchecked_input |= is_new_input(execution, submission)
         apply_submission(work, execution, submission, computes_quota_key=args.quota_key is None)

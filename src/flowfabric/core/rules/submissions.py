@@ -28,6 +28,7 @@ from flowfabric.contracts.partitions import FLOW_PARTITIONS, partition_index
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import BlockingReason
+from flowfabric.contracts.tenants import TENANT_TAG, tenant_of
 from flowfabric.core import records
 from flowfabric.core.commands import (
     KeyReserved,
@@ -398,20 +399,11 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     work.require_namespace(args.namespace)
     identity = key_reservation_identity(args.namespace, args.idempotency_key)
     bound = work.read(KeyReservation, identity)
-    defaults = () if args.submission is None else args.submission.default_checksums
     if bound is not None and _bound_until(work, bound) > work.now:
-        known = bound.digest, bound.declared_digest
-        if (
-            args.digest not in known
-            and _given_digest(args) != bound.given_digest
-            and _declared_digest(work, args, checks_input=False) not in known
-        ):
-            calls, options = _digests_apart(work, args.submission)
-            calls = calls if have_same_defaults(bound.default_checksums, defaults) else calls[:2]
-            if not is_same_call(calls, bound.call_digests) or set(options).isdisjoint(bound.option_digests):
-                raise errors.IdempotencyConflict(
-                    idempotency_key=args.idempotency_key, execution_id=bound.execution_id
-                )
+        if not (_repeats(work, args, bound) or _repeats_for_same_tenant(work, args, bound)):
+            raise errors.IdempotencyConflict(
+                idempotency_key=args.idempotency_key, execution_id=bound.execution_id
+            )
         if bound.closing_at is not None:
             opened = work.edit(bound)
             opened.created_at, opened.closing_at = work.now, None
@@ -436,7 +428,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             digest=args.digest,
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
             call_digests=calls,
-            default_checksums=defaults,
+            default_checksums=() if args.submission is None else args.submission.default_checksums,
             option_digests=options,
             given_digest=_given_digest(args),
             created_at=work.now,
@@ -445,6 +437,37 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
         )
     )
     return KeyReserved(execution_id=execution_id)
+
+
+def _repeats(work: Work, args: ReserveIdempotencyKeyArgs, bound: KeyReservation) -> bool:
+    """Return whether a submission matches the one that has bound its key."""
+    known = bound.digest, bound.declared_digest
+    if (
+        args.digest in known
+        or _given_digest(args) == bound.given_digest
+        or _declared_digest(work, args, checks_input=False) in known
+    ):
+        return True
+    calls, options = _digests_apart(work, args.submission)
+    defaults = () if args.submission is None else args.submission.default_checksums
+    calls = calls if have_same_defaults(bound.default_checksums, defaults) else calls[:2]
+    return is_same_call(calls, bound.call_digests) and not set(options).isdisjoint(bound.option_digests)
+
+
+def _repeats_for_same_tenant(work: Work, args: ReserveIdempotencyKeyArgs, bound: KeyReservation) -> bool:
+    """Return whether a submission matches the first, except that only one of the two names their tenant.
+
+    A digest includes a named tenant, but not an inherited one.
+    """
+    given = args.submission
+    if given is None or TENANT_TAG not in given.tags:
+        return False
+    # An execution that is still being created has no tenant to compare.
+    first = work.read(Execution, bound.execution_id)
+    if first is not None and tenant_of(first.tags) != tenant_of(given.tags):
+        return False
+    other = replace(given, uncompared_tags=tuple({*given.uncompared_tags} ^ {TENANT_TAG}))
+    return _repeats(work, replace(args, submission=other, digest=request_digest(other)), bound)
 
 
 def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:

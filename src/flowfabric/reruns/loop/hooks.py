@@ -9,7 +9,7 @@
 | ``as_completed`` | ``as_completed`` and ``wait`` use the order of creation, not of addresses |
 | ``anyio`` | an AnyIO scope sets a timer even for a deadline in the past |
 | ``task groups`` | before Python 3.13, a failed ``TaskGroup`` undoes the cancellation of its parent task |
-| ``threads`` | ``loop.run_in_executor`` tracks its threads, which outlive a cancellation |
+| ``threads`` | ``loop.run_in_executor`` gives its threads the tenant, and tracks them past a cancellation |
 
 ``hook_checks`` tests each hook on the running loop, and a hook that fails its test is removed.
 """
@@ -34,6 +34,7 @@ from flowfabric.reruns.branches import active_branch, current_gate
 from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.loop.future_sets import set_in_order
 from flowfabric.reruns.loop.task_factory import BranchTaskFactory
+from flowfabric.reruns.tenants import call_for_tenant, run_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -317,6 +318,10 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
     def noting(executor: Executor | None, function: Any, *args: Any) -> Any:
         branch = active_branch.get()
         is_thread = executor is None or isinstance(executor, ThreadPoolExecutor)
+        tenant = run_tenant.get() if is_thread else None
+        # A pool of interpreters derives from the thread pool, but pickles its work.
+        if tenant is not None and type(executor).__module__ != "concurrent.futures.interpreter":
+            function = partial(call_for_tenant, tenant, function)
         if branch is None or branch.run.is_over or not is_thread or current_call.get() is not None:
             return run_in_executor(executor, function, *args)
         begun, caller = threading.Event(), copy_context()

@@ -13,6 +13,7 @@ from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.contracts.tenants import tenant_name
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.handlers import encode_by_name
 from flowfabric.server.routes.runs import given_input
@@ -57,6 +58,8 @@ class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
     quota_key: str | None = None
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
+    tenant: str | None = None
+    """Another tenant for the run."""
 
 
 @plain_route(
@@ -100,6 +103,7 @@ async def replay_run(request: ApiRequest) -> Response:
             trust_journal=options.trust_journal,
             lock=options.lock,
             quota_key=options.quota_key,
+            tenant=tenant_name(options.tenant),
             **new,
         )
     )

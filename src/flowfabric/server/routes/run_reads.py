@@ -16,6 +16,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.logs import LogsPage, ReadLogsArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.steps import ReadStepsArgs, StepOrder
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.filters import failing_try_of
 from flowfabric.core.projection import project
 from flowfabric.core.state import public_state
@@ -142,6 +143,7 @@ def _summary_of(execution: Execution) -> RunSummary:
         kind=execution.execution_kind,
         public_state=public_state(execution),
         idempotency_key=execution.idempotency_key or None,
+        tenant=tenant_of(execution.tags),
         attempts=execution.attempt_count,
         failing=failing_try_of(execution),
     )

@@ -23,7 +23,7 @@ from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists, SubmitFlowArgs
-from flowfabric.contracts.ids import DurationMs, Tags
+from flowfabric.contracts.ids import DurationMs, RunTags
 from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.runs import ReadRunArgs, RunView
@@ -53,7 +53,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     idempotency_key: str | None = None
     delay_ms: DurationMs | None = None
     execution_deadline_at: int | None = None
-    tags: Tags | None = None
+    tags: RunTags | None = None
     policy: dict[str, Any] | None = None
     budgets: list[str] | None = None
     quota: str | None = None
@@ -66,6 +66,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
     places: int | None = None
+    tenant: str | None = None
 
 
 class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):

@@ -81,6 +81,7 @@ class ScheduleDocument(TimingDocument):
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
     places: int | None = None
+    tenant: str | None = None
 
 
 class ScheduleChange(TimingDocument):

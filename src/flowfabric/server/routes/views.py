@@ -57,6 +57,7 @@ from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, 
 from flowfabric.contracts.streams import ReadSummaryArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs
 from flowfabric.contracts.tallies import ListKindsArgs, ReadTalliesArgs
+from flowfabric.contracts.tenants import tags_to_match
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
@@ -170,7 +171,8 @@ def filter_of(request: ApiRequest) -> ExecutionFilter:
     }
     if "state" in query:
         fields |= state_condition(query["state"])
-    return convert_fields(ExecutionFilter, fields | {"tags": _tags(query.get("tag"))})
+    fields["tags"] = tags_to_match(_tags(query.get("tag")), query.get("tenant"))
+    return convert_fields(ExecutionFilter, fields)
 
 
 def _parameters(fields: Iterable[FieldInfo], hints: dict[str, Any]) -> dict[str, Parameter]:
@@ -254,6 +256,7 @@ FILTER_QUERY: Final = {
         (one for one in msgspec.structs.fields(ExecutionFilter) if one.name in _CONDITIONS), _CONDITIONS
     ),
     "tag": text("comma-separated key=value pairs; if any key has no dot, put it first"),
+    "tenant": text("only runs of this tenant"),
 }
 """The query parameters that filter executions."""
 EXECUTION: Final = "/v1/view/executions/{execution_id}"

@@ -41,7 +41,7 @@ from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.run_events import read_events
 from flowfabric.server.ui.signals import sendable_signals
-from flowfabric.server.ui.tags import original_of, without_origin
+from flowfabric.server.ui.tags import original_of, plain_tags
 from flowfabric.server.ui.timeline.page import QUERY as TIMELINE_QUERY
 from flowfabric.server.ui.timeline.page import read_timeline
 
@@ -117,7 +117,7 @@ async def execution(request: PageRequest) -> Context:
         "task_call": task_call(data),
         "notes": shown_notes(notes, snapshot.tags),
         "original_id": original_of(snapshot.tags),
-        "tags": without_origin(snapshot.tags),
+        "tags": plain_tags(snapshot.tags),
         "cost": await request.read(ReadCostArgs(execution_id=execution_id)),
         "family": await _family(request),
         "failed_children": failed_children,

@@ -12,6 +12,7 @@ from flowfabric.contracts.filters import ExecutionFilter, parse_state
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
+from flowfabric.contracts.tenants import tags_to_match
 from flowfabric.server.routes.exports import export_response
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.formats import STATES, total
@@ -34,6 +35,7 @@ FILTERS: Final = (
     "since",
     "until",
     "contains",
+    "tenant",
     "tag",
     "reason",
     "why",
@@ -91,8 +93,7 @@ def filter_of(request: PageRequest) -> ExecutionFilter:
         InvalidInput: a parameter has an invalid value.
     """
     fields: dict[str, Any] = {_FIELDS.get(name, name): value for name, value in filter_query(request).items()}
-    if "tag" in fields:
-        fields["tags"] = required_tags(fields.pop("tag"))
+    fields["tags"] = tags_to_match(required_tags(fields.pop("tag", ())), fields.pop("tenant", None))
     if "parent_id" in fields:
         fields["parent_id"] = parse_any_execution_id(fields["parent_id"])
     if fields.get("state") == "retrying":

@@ -1,4 +1,4 @@
-"""The search box, which takes an id, an idempotency key, a kind, tags or words of a reason."""
+"""The search box, which takes an id, an idempotency key, a kind, a tenant, tags or words of a reason."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from flowfabric import errors
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.reads import DescribeExecutionArgs, FindIdsArgs, ListExecutionSummariesArgs
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.payloads.celery_messages import ID_TAG, REPORT_PREFIX
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.executions import FILTERS, filter_query
@@ -35,7 +36,7 @@ async def search(request: PageRequest) -> Response:
 
 
 async def _find(request: PageRequest, term: str, filters: dict[str, Any]) -> str:
-    """Return the URL for the first reading of a term that matches: id, key, kind, tags, or else reason.
+    """Return the URL for a term's first reading that matches: id, key, kind, tenant, tags, or else reason.
 
     An id, which may be a Celery task's, or a key names executions regardless of the list's filters. The other
     readings narrow the list.
@@ -62,7 +63,7 @@ async def _find(request: PageRequest, term: str, filters: dict[str, Any]) -> str
     if uuid and await _first_matches(request, flow_id=uuid):
         return request.url(f"flows/{uuid}")
 
-    narrowed = await _kind_or_tags(request, term, filters.get("tag", []))
+    narrowed = await _narrowed_by(request, term, filters.get("tag", []))
     if narrowed and "reason" in filters and not await _first_matches(request, reason=filters["reason"]):
         # A term that found nothing stays behind as a reason, and would hide the new term's executions.
         narrowed["reason"] = None
@@ -80,10 +81,12 @@ async def _celery_task(request: PageRequest, task_id: str) -> str | None:
     return request.url("executions", tag=f"{ID_TAG}={task_id}")
 
 
-async def _kind_or_tags(request: PageRequest, term: str, parameters: list[str]) -> dict[str, Any]:
-    """Return the query parameters for a term that is a kind, a tag or several tags, or else an empty dict."""
+async def _narrowed_by(request: PageRequest, term: str, parameters: list[str]) -> dict[str, Any]:
+    """Return the query parameters for a term that is a kind, a tenant or tags, or else an empty dict."""
     if await _first_matches(request, kind=term):
         return {"kind": term}
+    if await _first_matches(request, tags={TENANT_TAG: term}):
+        return {"tenant": term}
     tags = [await _tag(request, term)]
     words = _BETWEEN_TAGS.split(term)
     if tags == [None] and 1 < len(words) <= READINGS_MAX and all(map(_SEPARATOR.search, words)):

@@ -27,8 +27,8 @@ NAMESPACES_MAX: Final = 20
 @action(
     "start",
     "create_execution",
-    query=("kind", "cursor"),
-    fields={"idempotency_key": ()},
+    query=("kind", "tenant", "cursor"),
+    fields={"idempotency_key": (), "tenant": ()},
     payload="input",
     needs_reason=False,
 )
@@ -69,7 +69,11 @@ def _start_dialog(
     async def act(_: str) -> Response:
         payload, encoding = form.read()
         own_key = request.form.get("idempotency_key", "").strip()
-        options = SubmitOptions(idempotency_key=own_key or request.form_key, creator=request.principal.name)
+        options = SubmitOptions(
+            idempotency_key=own_key or request.form_key,
+            tenant=request.form.get("tenant", "").strip() or None,
+            creator=request.principal.name,
+        )
         try:
             [command] = await Submissions({}, namespace).creations(request.engine, kind, [None], options)
             outcome = await request.execute(
@@ -77,15 +81,17 @@ def _start_dialog(
             )
         except errors.IdempotencyConflict:
             if own_key:
-                context["key_error"] = "a run with another input already has this key"
+                context["key_error"] = "a run with another input or tenant already has this key"
                 raise
             # With a new id, the form that is shown next counts as a new one.
             request.request_id = None
-            message = "This form has already started a run with another input. Send it again to start"
-            raise refused(409, f"{message} a second one.") from None
+            message = "This form has already started a run with another input or tenant. Send it again to"
+            raise refused(409, f"{message} start a second one.") from None
         except errors.InvalidInput as error:
             if error.field == "idempotency_key":
                 context["key_error"] = error.rule
+            elif error.field == "tenant":
+                context["tenant_error"] = error.rule
             raise
         is_new = isinstance(outcome, ExecutionCreated)
         flash = FlashMessage(f"{kind} was started." if is_new else f"{kind} had already been started.")

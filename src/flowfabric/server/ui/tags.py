@@ -10,6 +10,7 @@ from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.ids import parse_execution_id
 from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
+from flowfabric.contracts.tenants import TENANT_TAG, tenant_of
 from flowfabric.server.problems import refused
 
 if TYPE_CHECKING:
@@ -36,8 +37,8 @@ def with_tag(parameters: Sequence[str], key: str, value: str) -> list[str]:
 
 
 def shown_tags(tags: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return the tags for a row of a list: the user's first, and none for a trace or a fork's origin."""
-    shown = [tag for tag in without_origin(tags).items() if tag[0] not in TRACE_TAGS.values()]
+    """Return the tags for a row of a list: the user's first, and none for a trace."""
+    shown = [tag for tag in plain_tags(tags).items() if tag[0] not in TRACE_TAGS.values()]
     return sorted(shown, key=lambda tag: (tag[0].startswith(ENGINE_TAG_PREFIX), tag))
 
 
@@ -48,6 +49,7 @@ def original_of(tags: Mapping[str, str]) -> str | None:
     return None
 
 
-def without_origin(tags: Mapping[str, str]) -> dict[str, str]:
-    """Return the tags except a fork's origin, which is shown as a link."""
-    return {key: value for key, value in tags.items() if key != FORKED_FROM_TAG or not original_of(tags)}
+def plain_tags(tags: Mapping[str, str]) -> dict[str, str]:
+    """Return the tags except the tenant and a fork's origin, which have links of their own."""
+    linked = {TENANT_TAG: tenant_of(tags), FORKED_FROM_TAG: original_of(tags)}
+    return {key: value for key, value in tags.items() if not linked.get(key)}

@@ -49,9 +49,7 @@ def submit_child(
     submissions = runtime.submissions
     if detach and submissions.overlaps(handler, options):
         require_options(options)
-        if lost := submissions.carried.unset_of(runtime.tags):
-            options = options.copy()
-            options["tags"] = lost | (options.get("tags") or {})
+        options = submissions.with_context_of(runtime.tags, options)
         return _submit_overlapping(runtime, handler, value, options)
     group = Group(runtime, handler, [value], options, is_single=True, is_detached=detach)
 

@@ -197,9 +197,7 @@ class Group:
         submissions.require_child(handler, options)
         self.result_type, self.is_detached = submissions.result_type(handler), is_detached
         self._runtime, self._submissions = runtime, submissions
-        if lost := submissions.carried.unset_of(runtime.tags):
-            options = options.copy()
-            options["tags"] = lost | (options.get("tags") or {})
+        options = submissions.with_context_of(runtime.tags, options)
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
         self.journal_key = runtime.journal.next_key(

@@ -21,6 +21,7 @@ from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.rounds import NextRound
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.payloads.input_bindings import Input, current_binding
 from flowfabric.handlers.exceptions import Fatal
@@ -30,6 +31,7 @@ from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.unwinding import AWAITED_S, end_tasks, unwinding_of
 from flowfabric.reruns.sync.threads import HandlerThread, run_in_thread
+from flowfabric.reruns.tenants import run_tenant
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.background_steps import finish_background_steps
@@ -144,6 +146,7 @@ class Invocation:
         decimal.setcontext(decimal.getcontext().copy())
         claim = leased.lease.claim
         reads_plain_values.set(claim.has_earlier_rules)
+        run_tenant.set(tenant_of(claim.tags))
         wanted = worker.store_logs if handler.store_logs is None else handler.store_logs
         stores_logs = not leased.hides_values if wanted is None else wanted
         leased.log_policy = worker.log_policy if stores_logs else None

@@ -22,6 +22,7 @@ from flowfabric.contracts.schedules import (
     ScheduledRun,
     ScheduleUpdated,
 )
+from flowfabric.contracts.tenants import count_tags
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.cron import local_time, times_between
 from flowfabric.core.origins import scheduled_origin
@@ -206,7 +207,7 @@ def submit_run(
     run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
     tags = template.submission.tags | tags
-    if schedule.timing.is_wall_clock and schedule.timing.tz != "UTC" and len(tags) < TAGS_MAX:
+    if schedule.timing.is_wall_clock and schedule.timing.tz != "UTC" and count_tags(tags) < TAGS_MAX:
         tags[SCHEDULED_ZONE_TAG] = schedule.timing.tz
     existing = work.read_new(Execution, run.execution_id)
     # The execution id is predictable, so another namespace or a deleted schedule of the same name may have
