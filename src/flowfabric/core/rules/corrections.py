@@ -19,6 +19,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.payloads.celery_messages import corrected_message, is_celery_run
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.declared_inputs import declared_signature, input_of, require_fitting_input
@@ -232,7 +233,7 @@ def apply_submission(
 def apply_options(work: Work, execution: Execution, submission: CreateExecutionArgs) -> None:
     """Give a replayed execution the remaining options of a new submission, and add the submission's tags.
 
-    ``execution`` must be an editable copy.
+    The tenant is an option, so it is replaced even by none. ``execution`` must be an editable copy.
 
     Raises:
         BudgetNotFound, QuotaPolicyNotFound: see ``add_execution``.
@@ -255,6 +256,7 @@ def apply_options(work: Work, execution: Execution, submission: CreateExecutionA
     remove_blocker(execution, BlockerKind.TIME)
     for blocker in () if version else new.blockers:
         add_blocker(execution, blocker)
+    execution.tags = {key: value for key, value in execution.tags.items() if key != TENANT_TAG}
     merge_tags(work, execution, new.tags)
 
 
