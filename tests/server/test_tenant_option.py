@@ -113,9 +113,8 @@ async def test_the_page_links_a_tenant_to_its_runs_and_acts_only_on_those(ff, si
 @pytest.mark.slow
 async def test_the_start_form_takes_a_tenant_and_explains_a_bad_one(ff, sim, browser):
     await sim.settle()
-    form = await open_form(
-        browser, link(await read(browser, "/ui/executions?kind=job&tenant=acme"), "Start…")
-    )
+    handlers = await read(browser, link(await read(browser, "/ui/executions?tenant=acme"), "Start…"))
+    form = await open_form(browser, link(handlers, "job"))
     refused = HtmlForm((await form.send(browser, {"tenant": "x" * 257})).text)
     assert "256 characters" in refused.errors["tenant"]
     await form.send(browser)
