@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from flowfabric import errors
 from flowfabric.core.indexes import KEY_DIGITS, TURNS, index_scope, short_digest
+from flowfabric.core.records import Payload, key_for
 from flowfabric.engine.claims.arrivals import Candidate
 from flowfabric.engine.claims.tenants import drop_stale, load_waiting
-from flowfabric.stores.base import ROWS_RESERVED_MS
+from flowfabric.stores.base import ROWS_RESERVED_MS, SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,6 +31,14 @@ READ_AHEAD_S: Final = ROWS_RESERVED_MS / 1_000
 """How long turns that were read ahead are used. A tenant from another process can go unnoticed this long."""
 READS_MAX: Final = 4
 """The maximum number of reads in one claim, while each removes stale rows. The next claim continues."""
+INPUTS_FROM_ROWS: Final = 16
+"""The number of turns from which their inputs are loaded ahead. For fewer, the claim loads them."""
+DEPTHS: Final = (1, 3, 5)
+"""The blocks of a tenant's rows from which competing processes take turns. A free block lies between two."""
+ASIDE_S: Final = 2.0
+"""How long a process that has lost a turn skips a tenant's first rows."""
+ASIDE_FROM_ROWS: Final = 8
+"""The smallest block of a tenant's rows that is skipped. Slower workers keep the order."""
 
 
 class LaneTurns:
@@ -51,6 +62,8 @@ class LaneTurns:
         self._fresh_until = -math.inf
         self._starts = self._starts_max = 0
         """The starts since the read, and the number for which it suffices."""
+        self._depth, self._aside_until = 1, -math.inf
+        """The number of the block of a tenant's rows from which its turns are taken, and until when."""
 
     @property
     def may_have_tenants(self) -> bool:
@@ -68,7 +81,8 @@ class LaneTurns:
         if is_enough and late_s < 0:
             return
         ahead = 2 * self._starts if late_s < 0 else self._starts // 2 * (late_s < READ_AHEAD_S)
-        count = max(starts + 1, min(ahead, READ_AHEAD_MAX))
+        # Half of the starts are turns, but among few tenants the one at the front has many of the rows.
+        count = max(starts + 1, min(ahead, READ_AHEAD_MAX) // (1 if self._is_whole_round else 2))
         self._queues = queues
         try:
             for _ in range(READS_MAX):
@@ -94,6 +108,15 @@ class LaneTurns:
         """Note that nothing is left waiting, so that the next backlog begins with its most urgent run."""
         self._is_turn_next = False
 
+    def step_aside(self) -> None:
+        """Take turns from further down the tenants' rows for a while, as another process takes the same.
+
+        Unlike the rows of a queue, these cannot be reserved.
+        """
+        rounds = self._engine.rounds
+        self._depth = rounds.random.choice([depth for depth in DEPTHS if depth != self._depth])
+        self._aside_until = rounds.clock() + ASIDE_S
+
     def expire(self) -> None:
         """Make the next claim read again."""
         self._starts_max = 0
@@ -115,37 +138,50 @@ class LaneTurns:
 
     async def _read(self, waiting: deque[Candidate], count: int) -> bool:
         """Read ``count`` turns, and return whether stale rows were removed, which may have hidden others."""
-        engine, in_flight = self._engine, self._engine.planner.in_flight
+        engine, now = self._engine, self._engine.rounds.clock()
+        in_flight = engine.planner.in_flight
+        self._depth = self._depth if now < self._aside_until else 1
+        depth = self._depth if self._is_whole_round else 1
         # Set the state first, so that the commits that are made during the read apply to it.
-        self._fresh_until = engine.rounds.clock() + READ_AHEAD_S
-        self._starts, self._starts_max, self._gone = 0, 2 * count, set()
-        self._is_whole_round, self._read_upto, self._tenants = True, {}, deque()
+        self._fresh_until, self._starts, self._starts_max = now + READ_AHEAD_S, 0, 2 * count
+        self._tenants, self._is_whole_round, self._read_upto, self._gone = deque(), True, {}, set()
         front, queued = waiting[0][:2], {candidate[:2] for candidate in waiting}
         wanted = count + min(len(in_flight), READ_AHEAD_MAX)
-        tenants = await engine.rounds.read(engine, self._line, wanted, self._queues, self)
-        # A row before the front is being claimed by another worker, or is stale, which the first one shows.
-        unknown = {
-            turn
-            for own in tenants
-            for turn in own
-            if (turn.position > front or turn is own[0])
-            and turn.position not in queued
-            and turn.execution_id not in in_flight
-        }
+        tenants = await engine.rounds.read(engine, self._line, wanted * depth, self._queues, self)
+
+        unknown: list[Turn] = []
+        for own in tenants:
+            if own[0].position <= front:
+                # The front will take these rows. Check the first, since stale rows look the same.
+                unknown.append(own[0])
+                continue
+            if len(own) >= ASIDE_FROM_ROWS * depth:
+                del own[: len(own) - len(own) // depth]
+            unknown += own
+        unknown = [one for one in unknown if one.position not in queued and one.execution_id not in in_flight]
         found, gone = await load_waiting(engine.store, unknown)
         engine.cache.add((execution.key, version, execution) for _, version, execution in found)
-        queued.update(turn.position for turn, _, _ in found)
+        await self._load_inputs([turn for turn, _, _ in found if turn.position > front])
+
+        unusable = set(unknown).difference(turn for turn, _, _ in found)
         self._tenants = deque(
-            (own[0], deque(self._candidate(turn) for turn in own if turn.position in queued))
-            for own in tenants
+            (own[0], deque(self._candidate(turn) for turn in own if turn not in unusable)) for own in tenants
         )
         self._is_whole_round = len(tenants) < wanted
-        self._read_upto = {
-            own[0].tenant: own[-1].order for own in tenants if len(own) * len(tenants) >= wanted
-        }
+        share = wanted // max(len(tenants), 1)
+        self._read_upto = {own[0].tenant: own[-1].order for own in tenants if len(own) >= share}
         # The share of the tenant at the front is used up by the starts that are no turns.
         self._starts_max = min(self._starts_max, 2 * (count - count // max(len(tenants), 2)))
         return await drop_stale(engine, gone)
+
+    async def _load_inputs(self, turns: list[Turn]) -> None:
+        """Cache the small inputs of many turns, so that their claims need no load, and share commits."""
+        store = self._engine.store
+        if len(turns) >= INPUTS_FROM_ROWS and (record_sizes := getattr(store, "record_sizes", None)):
+            sizes = await record_sizes([key_for(Payload, turn.execution_id) for turn in turns])
+            small = [key for key, size in sizes.items() if size <= SMALL_BYTES_MAX]
+            with suppress(errors.StoreCorrupt):  # The claim of that execution reports it.
+                self._engine.cache.add((await store.load(small)).rows)
 
     def _pop_turn(self, front: Candidate) -> Candidate | None:
         """Return the first candidate of the next tenant that has one behind the front."""
