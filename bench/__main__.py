@@ -15,7 +15,7 @@ from importlib import import_module
 
 import msgspec
 
-from bench import fleet, peers, scale
+from bench import fleet, peers, scale, tenant_turns
 from bench.report import Benchmark, report
 from bench.rig import StoreSetup
 from bench.rounds import add_options
@@ -67,6 +67,9 @@ def _benchmarks(arguments: argparse.Namespace) -> Iterator[Benchmark]:
             yield name, partial(fleet.measure, name, size=arguments.count, baseline=arguments.baseline)
         else:
             yield name, partial(_measure_alone, name, arguments)
+        if name == "tenants":
+            turns = partial(tenant_turns.measure, rounds=arguments.rounds, jobs=arguments.count)
+            yield from ((name, partial(turns, store)) for store in _stores_of(name, arguments))
 
 
 def _measure_alone(name: str, arguments: argparse.Namespace) -> list[Figure]:
@@ -86,9 +89,8 @@ def _stores_of(name: str, arguments: argparse.Namespace) -> list[StoreSetup]:
         return []
     if arguments.valkey:
         return [StoreSetup("valkey", appendfsync=arguments.valkey)]
-    return [
-        StoreSetup(kind) for kind in (["postgres"] if arguments.postgres else scale.COMPARISONS[name].stores)
-    ]
+    usual = tenant_turns.STORES if name == "tenants" else scale.COMPARISONS[name].stores
+    return [StoreSetup(kind) for kind in (["postgres"] if arguments.postgres else usual)]
 
 
 @contextlib.contextmanager

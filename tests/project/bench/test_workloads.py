@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from bench import peers, scale
+from bench import peers, scale, tenant_turns
 from bench.rig import StoreSetup, open_rig
 from bench.scene import descendants
 
@@ -33,3 +33,10 @@ def test_a_workload_does_its_work_and_leaves_no_process(name, monkeypatch, tmp_p
     assert not started & descendants(os.getpid())
     assert row
     assert row.keys() >= getattr(comparison, "ceilings", {}).keys() - {"conflicts %"}
+
+
+def test_the_workloads_of_tenants_do_their_work() -> None:
+    with open_rig(tenant_turns.MODULE, StoreSetup("valkey")) as rig:
+        assert tenant_turns.small_tenant(rig, 1_000, 0)["starts"] < 500
+    with open_rig(tenant_turns.MODULE, StoreSetup("valkey")) as rig:
+        assert tenant_turns.job_cost(rig, 2, 100)["CPU µs a job"] > 0

@@ -1,0 +1,1 @@
+"""The system of the benchmarks with tenants, which have no peer."""
