@@ -10,12 +10,13 @@ from flowfabric import Debounce, FlowFabric, Run, errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.indexes import TURNS, index_scope, short_digest
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.engine.notifications import watches
 from flowfabric.worker import worker
 from tests.client.transactions.conftest import with_handlers
 from tests.client.transactions.parties import Party, Place
-from tests.worker.stage import until_state, working
+from tests.worker.stage import store_of, until_state, working
 
 PATIENCE_S = 60.0
 NEVER_MS = 600_000
@@ -34,6 +35,14 @@ async def exists(run: Run[Any]) -> bool:
         return bool(await run.state())
     except errors.ExecutionNotFound:
         return False
+
+
+async def test_a_tenants_run_joins_its_turns_with_the_commit(app: FlowFabric, party: Party) -> None:
+    await party.begin()
+    await party.submit("absent", 7, tenant="acme")
+    await party.commit()
+    line = short_digest(index_scope(app.namespace, "default"))
+    assert len(await store_of(app).index_scopes(TURNS, line)) == 1
 
 
 async def test_a_commit_makes_the_execution_and_the_users_change_exist(party: Party) -> None:

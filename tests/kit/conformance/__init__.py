@@ -41,6 +41,7 @@ from tests.kit.conformance.route_blockers import RouteBlockerConformance  # noqa
 from tests.kit.conformance.scenarios import ScenarioConformance  # noqa: E402
 from tests.kit.conformance.schedules import ScheduleConformance  # noqa: E402
 from tests.kit.conformance.stopped_handlers import StoppingConformance  # noqa: E402
+from tests.kit.conformance.tenants import TenantConformance  # noqa: E402
 from tests.kit.conformance.waiters import WaiterConformance  # noqa: E402
 from tests.kit.conformance.workers import DeathConformance, WorkerConformance  # noqa: E402
 
@@ -72,6 +73,7 @@ __all__ = [
     "StoppingConformance",
     "StoreConformance",
     "StoredPeriodsConformance",
+    "TenantConformance",
     "WaiterConformance",
     "WorkerConformance",
 ]
@@ -87,6 +89,7 @@ class StoreConformance(
     RateLimitConformance,
     AdmissionConformance,
     QuotaKeyConformance,
+    TenantConformance,
     StoppingConformance,
     RetentionConformance,
     StoredPeriodsConformance,
