@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.branches import HeadroomWait, SuspendBranchesArgs
 from flowfabric.contracts.budgets import HoldBudgetArgs, ResetBudgetArgs
-from flowfabric.contracts.schedules import TENANT_TAG
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs, UsageCounted
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.rules.budgets.promises import PROMISE_MS
 from tests.kit.conformance.base import StoreSuite
 from tests.kit.conformance.budgets import (

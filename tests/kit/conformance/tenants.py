@@ -12,7 +12,7 @@ from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ChangePriorityArgs
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.contracts.schedules import TENANT_TAG
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.indexes import TURNS, index_rows
 from flowfabric.core.records import Execution
 from flowfabric.engine import commits

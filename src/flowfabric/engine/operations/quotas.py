@@ -18,7 +18,7 @@ from flowfabric.contracts.quotas import (
     QuotaPoliciesPage,
     ReadQuotaPolicyLimitsArgs,
 )
-from flowfabric.contracts.schedules import TENANT_TAG
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.commands import (
     Settled,
     SettleQuotaKeysArgs,
