@@ -58,7 +58,7 @@ from flowfabric.core.rules.budgets.promises import next_check_at
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
-from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room
+from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room, joins_backlog
 from flowfabric.core.rules.quotas.windows import window_frees_at
 from flowfabric.core.rules.shared.transitions import add_blocker, mark_transition, remove_blocker
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
@@ -212,16 +212,17 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
     if quota is None or quota.namespace != execution.namespace:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
     keyed = {"quota_key": execution.quota_key} if execution.quota_key else {}
-    if key_quota is None or not quota.waiting or has_room(work, quota, execution):
+    may_ask = not quota.waiting or (has_room(work, quota, execution) and not joins_backlog(quota, execution))
+    if key_quota is None or may_ask:
         raise errors.AdmissionMissing(
             quota_policy_id=quota_policy_id, execution_id=execution.execution_id, **keyed
         )
     details = {"quota_policy_id": quota_id, "name": quota.name, **keyed}
-    if not has_concurrency_room(quota):
+    if not (has_concurrency_room(quota) and quota.requests_max):
         raise errors.ConcurrencyLimitExceeded(**details, concurrent_max=quota.concurrent_max)
     frees_at = window_frees_at(work, quota)
     raise errors.RateLimitExceeded(
-        **details, requests_max=quota.requests_max, retry_after_ms=frees_at - work.now
+        **details, requests_max=quota.requests_max, retry_after_ms=max(frees_at - work.now, 0)
     )
 
 

@@ -165,6 +165,20 @@ def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
     )
 
 
+def joins_backlog(quota: QuotaPolicy, execution: Execution) -> bool:
+    """Return whether a new execution must queue behind a quota's waiters, even if a slot is free.
+
+    Otherwise a worker that is still blocking a long backlog would give each freed slot to whichever execution
+    it has reached. Other lanes and priorities are exempt, so that a lane without a worker delays no other.
+    """
+    is_new = not (execution.lease_epoch or execution.lacks_headroom)
+    return quota.waiting and is_new and quota.backlog == _backlog_of(execution)
+
+
+def _backlog_of(execution: Execution) -> str:
+    return f"{execution.priority} {execution.lane_id}"
+
+
 # Shares
 
 
@@ -265,11 +279,11 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         quota = gather_quota(work, quota)
         frees_at = window_frees_at(work, quota) if counts else 0
         if frees_at > work.now:
-            _mark_waiting(work, quota, frees_at)
+            _mark_waiting(work, quota, execution, frees_at)
             spread_ms = round(work.envelope.random * (args.jitter_ms or 0))
             return AdmissionRateExceeded(retry_after_ms=frees_at - work.now + spread_ms)
         if needs_slot and not has_concurrency_room(quota):
-            _mark_waiting(work, quota, None)
+            _mark_waiting(work, quota, execution, None)
             return AdmissionConcurrencyExceeded()
         quota = work.edit(quota)
         quota.unclaimed_since = None
@@ -365,13 +379,13 @@ def execution_under(
     return execution
 
 
-def _mark_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
+def _mark_waiting(work: Work, quota: QuotaPolicy, refused: Execution, frees_at: int | None) -> None:
     """Mark a quota as having waiting executions, and schedule their wake-up no later than ``frees_at``."""
     sooner = frees_at is not None and (quota.waking_at is None or frees_at < quota.waking_at)
     if quota.waiting and not sooner:
         return
     quota = work.edit(quota)
-    quota.waiting = True
+    quota.waiting, quota.backlog = True, "" if quota.copy_of else _backlog_of(refused)
     quota.wake_count += 1
     if sooner:
         quota.waking_at = frees_at
