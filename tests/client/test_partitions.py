@@ -14,5 +14,5 @@ async def test_submissions_share_a_partition_in_short_runs(monkeypatch, sticky_s
     monkeypatch.setattr(ids, "STICKY_S", sticky_s)
     async with FlowFabric("memory://") as ff:
         ff.handler(name="job")(lambda number: number)
-        runs = await ff.submit_many("job", list(range(20 * ids.STICKY_IDS)))
+        runs = [await ff.submit("job", number) for number in range(20 * ids.STICKY_IDS)]
     assert fewest <= len(list(groupby(partition_of(run.execution_id) for run in runs))) <= most

@@ -199,6 +199,10 @@ async def load(
 
 def run_rule(request: Request, working_set: WorkingSet, *, trusts_era: bool = True) -> Collection[Key]:
     """Run one command's rule, and return the keys of any records that it still needs."""
+    if (series := request.envelope.series) is not None:
+        series.started_at = series.started_at or working_set.now
+        # Another batch may have seen a later time, and no record may be newer than its commit.
+        working_set.now = max(working_set.now, series.started_at)
     work = request.work = Work(working_set, request.envelope)
     if not trusts_era:
         work.era = 0

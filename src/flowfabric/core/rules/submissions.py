@@ -207,6 +207,9 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     execution = checked_execution(work, args)
     execution.input_name, execution.has_computed_lock = args.input_name, args.has_computed_lock
     execution.input_binding, execution.places = args.input_binding, args.places
+    # A lock's queue has an order of its own, in which an earlier time would overtake others.
+    if (series := work.envelope.series) is not None and args.lock is None:
+        execution.created_at = execution.last_transition_at = series.started_at
     if args.needs_quota_key:
         execution.has_stale_quota_key = execution.quota_id is not None
     if args.origin:

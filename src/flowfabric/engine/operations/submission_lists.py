@@ -1,5 +1,8 @@
-"""Executing a list so that its submissions under one lock take effect as if they were made one by one.
+"""Executing a list so that its submissions keep their order.
 
+A queue is sorted by time and id, so submissions whose ids ascend get the same time; see ``Series``.
+
+Submissions under one lock take effect as if they were made one by one.
 A key or an overlap policy costs a submission further commands, and shards commit independently, so later
 submissions could overtake it. The keys are therefore reserved first. Then neighbours that take the same path
 are decided together, and the next ones wait for them. Different locks do not wait for each other.
@@ -11,7 +14,9 @@ import asyncio
 from collections import defaultdict
 from contextlib import suppress
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
@@ -20,19 +25,37 @@ from flowfabric.core.payloads.key_templates import with_filled_templates
 from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.core.registry import execution_subject
 from flowfabric.core.rules.declarations import with_declared_lock
+from flowfabric.core.work import Series
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.submissions import bind_key, create_once, find_keyed, has_key, reserve_key
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
     from flowfabric.stores.base import Store
 
+R = TypeVar("R")
+
 _OUTAGES: Final = errors.StoreUnreachable, errors.StoreTimeout
 _Requests: TypeAlias = "Sequence[tuple[Command[Any], Envelope]]"
+
+
+def with_series(requests: Iterable[tuple[Command[R], Envelope]]) -> list[tuple[Command[R], Envelope]]:
+    """Give each stretch of submissions with ascending ids a ``Series``."""
+    marked, series, previous_id = [], None, ""
+    for command, envelope in requests:
+        if type(command) is not CreateExecutionArgs or type(command.execution_id) is not str:
+            marked.append((command, envelope))
+            series = None
+            continue
+        if series is None or command.execution_id < previous_id:
+            series = Series()
+        previous_id = command.execution_id
+        marked.append((command, replace(envelope, series=series)))
+    return marked
 
 
 def lockable_submissions(requests: _Requests) -> dict[int, CreateExecutionArgs]:
