@@ -49,7 +49,7 @@ class RunSummary(msgspec.Struct, kw_only=True):
 
 
 class RunAnswer(RunSummary, kw_only=True):
-    """A run, with its result once it has completed. Reading a run adds its input."""
+    """A run, with its result once it has completed. Reading a run adds its input and its position."""
 
     duplicate: bool
     """Whether the submission found this run instead of creating it."""
@@ -61,6 +61,11 @@ class RunAnswer(RunSummary, kw_only=True):
     """The result of a completed run, if the result is JSON."""
     result_base64: bytes | None
     """The result of a completed run, if the result is not JSON."""
+    position: int | UnsetType | None = UNSET
+    """The estimated number of runs that wait before it, up to 1,000, or null if it waits in no queue.
+
+    If the run has a tenant, only that tenant's runs count.
+    """
 
 
 class ValueAnswer(msgspec.Struct):
@@ -154,6 +159,7 @@ def run_document(view: RunView, *, with_input: bool = False, duplicate: bool = F
         kind=view.execution_kind,
         attempts=view.total_attempt_count,
         duplicate=duplicate,
+        position=UNSET,
         input=value,
         input_base64=data,
         result=result,

@@ -29,7 +29,7 @@ from flowfabric.codec import decode_result, encode_message, require_type
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
-from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation, ReadPositionArgs
 from flowfabric.contracts.failing import RunNowArgs
 from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
 from flowfabric.contracts.ids import Amount, Name
@@ -206,6 +206,23 @@ class Run(Generic[T]):
             return explanation
 
         return await journalled(self._sender, ("run.explain", execution_id), read, Explanation)
+
+    async def position(self) -> int | None:
+        """Estimate how many runs wait before this one for its lane, quota, budget or lock.
+
+        The first run in a queue has position 0, and 1,000 means at least that many. If the run has a tenant,
+        only that tenant's runs count. A position can rise, as when a more urgent run arrives.
+
+        Returns:
+            The position, or None if the run waits in no queue: it is running, delayed, paused or has ended,
+            or it waits only for signals or other runs.
+
+        Raises:
+            ExecutionNotFound: the run does not exist.
+        """
+        execution_id = await self._id()
+        command = ReadPositionArgs(execution_id=execution_id)
+        return await send(self._sender, ("run.position", execution_id), command)
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
         """Wait for the run to end, and return the handler's result.

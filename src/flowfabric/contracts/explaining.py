@@ -54,6 +54,8 @@ class Explanation(Value):
     """The names that ``sentence`` quotes, such as those of the awaited signals. A page may stress them."""
     command: str = ""
     """The commands or HTTP requests, one per line, for advice that the web page has no button for."""
+    position: int | None = None
+    """The estimated number of runs that wait before this one, as ``Run.position`` returns it."""
 
     def __str__(self) -> str:
         return f"{self.sentence}\n{self.would_change_it}".rstrip()
@@ -63,6 +65,15 @@ class ExplainExecutionArgs(Command[Explanation | None]):
     """Explain why a run is not running; ``None`` if it does not exist.
 
     The command is read-only. Counts, such as the number of runs ahead in the queue, are capped.
+    """
+
+    execution_id: ExecutionId
+
+
+class ReadPositionArgs(Command[int | None]):
+    """Estimate how many runs wait before a run, up to 1,000; ``None`` if it waits in no queue.
+
+    If the run has a tenant, only that tenant's runs count.
     """
 
     execution_id: ExecutionId

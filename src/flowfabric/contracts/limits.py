@@ -119,6 +119,8 @@ SUBMIT_BYTES_MAX = 8 * 1024 * 1024
 GRAPH_WALK_MAX = 1_000
 
 PAGE_ROWS_MAX = constants.PAGE_ROWS_MAX
+POSITION_MAX = 1_000
+"""The number at which a position stops counting the runs that are ahead."""
 PENDING_WAITPOINTS_PAGE = 100
 EVENT_CURSOR_CHARS_MAX = 64
 

@@ -134,6 +134,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "read_next_claim",
         "read_operator_log",
         "read_parent_results",
+        "read_position",
         "read_quota_policy_limits",
         "read_run",
         "read_state_vector",

@@ -27,8 +27,9 @@ from flowfabric.contracts.states import (
     TerminalOutcome,
 )
 from flowfabric.contracts.steps import RunningStep
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core import records
-from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
+from flowfabric.core.explain.facts import Facts, KindSince, Position, WorkerLoad
 from flowfabric.core.journal.left_steps import LeftStep
 from flowfabric.core.records.locks import LockHolder
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
@@ -252,17 +253,25 @@ SITUATIONS = {
     "one of two upstreams": upstreams(1, OTHER, THIRD),
     "upstreams, without a record": upstreams(1),
     "a free worker": facts(workers=worker()),
-    "a free worker, in a queue": facts(workers=worker(), ahead=12),
+    "a free worker, in a queue": facts(workers=worker(), position=Position(BlockerKind.LANE, 12)),
+    "a free worker, as a tenant's first run": facts(workers=worker(), tags={TENANT_TAG: "acme"}),
+    "a quota, as its first run": blocked(BlockerKind.QUOTA, position=Position(BlockerKind.QUOTA, 0)),
+    "a budget, behind its tenant's runs": blocked(
+        BlockerKind.BUDGET, position=Position(BlockerKind.BUDGET, 2), tags={TENANT_TAG: "acme"}
+    ),
     "full workers": loaded(4, "report", "export", "export", "export"),
     "full workers, for less than a minute": loaded(1, "export", waited=MINUTE - 1),
     "a handler's limit": loaded(2, "parent", "order", per_worker={"order": 1}),
     "a handler's limit, in a queue": facts(
-        workers=worker(per_worker={"order": 3}) + worker(per_worker={"order": 2}), ahead=12
+        workers=worker(per_worker={"order": 3}) + worker(per_worker={"order": 2}),
+        position=Position(BlockerKind.LANE, 12),
     ),
     "full workers, with stopped runs": loaded(2, waited=0, stuck_slots={"export": 2}),
     "full workers, with one slot": loaded(1, "export", waited=MINUTE),
     "full workers, with more runs than are read": loaded(2_000, *"abcdefg", leases=2_001),
-    "a free worker, in a long queue": facts(workers=worker(), ahead=1_000, ahead_is_all=False),
+    "a free worker, in a long queue": facts(
+        workers=worker(), position=Position(BlockerKind.LANE, 1_000, is_all=False)
+    ),
     "a worker with a grant": facts(
         grant=record(records.Grant, kind=GrantKind.CLAIM, worker_instance_id="w1", expires_at=NOW + 5_000)
     ),

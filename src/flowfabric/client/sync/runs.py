@@ -43,6 +43,8 @@ class Run(Twin[AsyncRun[T]]):
     """Return the run's current state, such as ``completed`` or ``failed``."""
     explain = journalled(AsyncRun.explain)
     """Return the explanation of the run's state, as ``flowfabric explain`` does."""
+    position = journalled(AsyncRun.position)
+    """Estimate how many runs wait before this one, or return None if it waits in no queue."""
     wait = journalled(AsyncRun.wait)
     """Wait for the run to end, successfully or not, and return a snapshot of its final state."""
     cancel = journalled(AsyncRun.cancel)

@@ -14,11 +14,13 @@ from msgspec.structs import replace
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.awaited_runs import awaited_ends
 from flowfabric.core.explain.blockers import explain_blocked
 from flowfabric.core.explain.commands import forced_cancel_command, worker_command
 from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
+from flowfabric.core.explain.positions import position_sentence
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
 from flowfabric.core.explain.workers import explain_active, explain_queued
 from flowfabric.core.journal.contract import drift_message, shown_call
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
 def explain(facts: Facts) -> Explanation:
     """Return the primary reason for an execution's current state."""
     execution = facts.execution
-    reason = _primary_reason(facts)
+    reason = _with_position(_primary_reason(facts), facts)
     if facts.lost_wait:
         sentence = f"Its wait for a {facts.lost_wait} should have ended, but the wake-up was lost."
         reason = replace(
@@ -87,6 +89,7 @@ def explanation_of(reason: Reason, facts: Facts) -> Explanation:
         details=reason.details,
         names=tuple(name for name in names if repr(name) in reason.sentence),
         command=reason.command,
+        position=None if facts.position is None else facts.position.ahead,
     )
 
 
@@ -127,6 +130,11 @@ def _extended(reason: Reason, sentence: str, **details: Detail) -> Reason:
     return replace(
         reason, sentence=f"{reason.sentence} {sentence}".rstrip(), details=reason.details | details
     )
+
+
+def _with_position(reason: Reason, facts: Facts) -> Reason:
+    is_said = "ahead" in reason.details
+    return reason if facts.position is None or is_said else _extended(reason, position_sentence(facts))
 
 
 def _with_pause(reason: Reason, execution: Execution) -> Reason:
@@ -178,7 +186,8 @@ def _with_lock(reason: Reason, facts: Facts) -> Reason:
     holder = execution_of_ticket(lock.holder) if lock is not None and lock.holder else None
     sentence, waiting = "", 0 if lock is None else lock.waiting
     if lock is not None and lock.holding(execution.ticket):
-        queue = f", whose queue has {counted(waiting, 'run')}" if waiting else ""
+        has_tenant = TENANT_TAG in execution.tags
+        queue = f", whose queue has {counted(waiting, 'run')}" if waiting and not has_tenant else ""
         share = f"one of the {lock.fewest_places:,} places of " if lock.fewest_places > 1 else ""
         sentence = f"It holds {share}the lock {lock.name!r}{queue}."
     reason = _extended(reason, sentence, lock=execution.lock.name, lock_holder=holder, lock_waiting=waiting)

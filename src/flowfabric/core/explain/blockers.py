@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.blocking import DEFAULT_PAUSE_REASON
 from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.states import BlockingReason
+from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.commands import api_request, shell_command, worker_command
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import Facts, Reason, counted, ending
@@ -193,8 +194,10 @@ def _by_lock(facts: Facts) -> Reason:
         cause = f"A place is free, but {first} comes first, and allows fewer holders. "
         advice = "Wait for holders to end, or cancel the first run in the queue."
     holder_ids = lock.holder_ids
+    # The queue's length would count the executions of other tenants.
+    length = "" if TENANT_TAG in execution.tags else f"The lock's queue has {counted(lock.waiting, 'run')}."
     sentence = (
         f"Waiting for the lock {name!r}, which {facts.runs(holder_ids)} hold{'s' * (len(holder_ids) == 1)}. "
-        f"{cause}The lock's queue has {counted(lock.waiting, 'run')}."
-    )
+        f"{cause}{length}"
+    ).rstrip()
     return Reason(WaitingReason.LOCK_HELD, sentence, advice, {}, (name,))

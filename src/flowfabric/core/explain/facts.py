@@ -28,6 +28,8 @@ from flowfabric.core.records import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from flowfabric.core.vocabulary import BlockerKind
+
 NAMES_SHOWN_MAX: Final = 20
 """The maximum number of signals, executions or capabilities that an explanation lists."""
 RUNS_NAMED_MAX: Final = 3
@@ -69,6 +71,16 @@ class WorkerLoad(NamedTuple):
         return limit is not None and sum(run.kind == kind for run in self.runs) + stuck >= limit
 
 
+class Position(NamedTuple):
+    """An execution's place in the queue of a lane, a quota, a budget or a lock."""
+
+    line: BlockerKind
+    ahead: int
+    """The number of executions before it, up to a limit. With a tenant, only that tenant's count."""
+    is_all: bool = True
+    """False if ``ahead`` is only a lower bound."""
+
+
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """An execution and the related records that are needed to explain its state."""
 
@@ -104,10 +116,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of the executions through which this execution waits for itself."""
     lost_wait: str = ""
     """The kind of wait whose wake-up was lost, or an empty string."""
-    ahead: int = 0
-    """The number of executions ahead of this execution in its lane, up to a limit."""
-    ahead_is_all: bool = True
-    """Whether ``ahead`` is the exact count rather than a lower bound."""
+    position: Position | None = None
     loads: tuple[WorkerLoad, ...] = ()
     """The load of every worker that can run this queued execution, or of none if one has room for it."""
     heads: tuple[KindSince, ...] = ()

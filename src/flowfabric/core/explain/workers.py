@@ -8,15 +8,16 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.limits import PRIORITY_MAX
 from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.core.explain.commands import api_request, worker_command
-from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, ending, listing
+from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Position, Reason, ending, listing
 from flowfabric.core.explain.held_back import with_hold_back
+from flowfabric.core.explain.positions import behind_words, tenant_words
 from flowfabric.core.explain.slots import with_full_workers
 from flowfabric.core.instants import duration_words
 from flowfabric.core.journal.journal_formats import can_read, registered_formats
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
-from flowfabric.core.vocabulary import LeaseState
+from flowfabric.core.vocabulary import BlockerKind, LeaseState
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution, Lease, WorkerRegistration
@@ -111,17 +112,19 @@ def explain_place_in_queue(facts: Facts) -> Reason:
     """Explain an execution that waits for its turn at a worker which can run it."""
     command = worker_command(facts.execution)
     lane, kind = facts.execution.lane_id, facts.execution.execution_kind
-    details = {"ahead": facts.ahead, "ahead_is_all": facts.ahead_is_all, **worker_details(facts)}
+    _, ahead, is_all = facts.position or Position(BlockerKind.LANE, 0)
+    details = {"ahead": ahead, "ahead_is_all": is_all, **worker_details(facts)}
     code, behind, advice = WaitingReason.CLAIMABLE, "", "Wait, or start more workers."
-    if facts.ahead:
+    if ahead:
         code, advice = WaitingReason.WAITING_ITS_TURN, "Start more workers, or raise the run's priority."
-        behind = f", behind {'' if facts.ahead_is_all else 'at least '}{counted(facts.ahead, 'other run')}"
+        behind = f", {behind_words(facts)}"
     limits = sorted(
         {worker.per_worker[kind] for worker in capable_workers(facts) if kind in worker.per_worker}
     )
     if not limits:
-        sentence = f"Waiting for a free worker in the lane {lane!r}{behind or '. This run is next'}."
-        if facts.ahead:
+        first = f". It is the next run{tenant}" if (tenant := tenant_words(facts)) else ". This run is next"
+        sentence = f"Waiting for a free worker in the lane {lane!r}{behind or first}."
+        if ahead:
             command += f"\n{api_request('change_priority', facts.execution, new_priority=PRIORITY_MAX)}"
         return Reason(code, sentence, advice, details, (lane,), command)
     sentence = (

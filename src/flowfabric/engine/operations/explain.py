@@ -18,8 +18,7 @@ from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
 from flowfabric.core.explain import explain, named_executions
 from flowfabric.core.explain.facts import Facts
-from flowfabric.core.indexes import eligible_row, eligible_scope, index_rows, index_scope
-from flowfabric.core.journal.journal_formats import registered_formats
+from flowfabric.core.indexes import index_scope
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps, with_lost_steps
 from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
 from flowfabric.core.records import (
@@ -34,7 +33,6 @@ from flowfabric.core.records import (
     Lock,
     Suspension,
     Waitpoint,
-    WorkerRegistration,
     budget_identity,
     flow_identity,
     journal_identity,
@@ -45,13 +43,14 @@ from flowfabric.core.rules.flows.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
+from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.core.waiting_causes import awaited_budget
-from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.locks import find_deadlock
+from flowfabric.engine.operations.positions import competing_queues, position_of
 from flowfabric.engine.operations.registry import operation
-from flowfabric.engine.operations.slots import with_slots
+from flowfabric.engine.operations.slots import WORKERS_MAX, live_workers, with_slots
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.engine.shares import add_shares
 
@@ -61,18 +60,12 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
-WORKERS_MAX: Final = 200
-"""The maximum number of a lane's workers that are examined to explain an execution's state."""
-AHEAD_MAX: Final = 1_000
-"""The number at which an explanation stops counting the executions that are ahead in the queue."""
 CHAIN_MAX: Final = 20
 """The maximum length of the chain of skipped executions that is followed to find the original failure."""
 ENTRIES_MAX: Final = 256
 """The number of recent journal entries that are searched for a step that is waiting to be retried."""
 LISTS_PER_LOAD: Final = 32
 """The number of a journal's lists of left steps that are loaded at once, in search of the latest."""
-SCOPES_MAX: Final = 64
-"""The maximum number of a lane's queues that are read to count the executions ahead in line."""
 
 
 @operation(ExplainExecutionArgs)
@@ -86,8 +79,6 @@ async def explain_execution(
     [execution] = executions
     now = await engine.store.now()
     workers = await live_workers(engine, execution, now)
-    queues, has_all_queues = await _competing_queues(engine, execution, workers)
-    ahead = await _ahead(engine, execution, queues)
     blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
     edges = await _incoming_edges(engine, execution) if blocked else ()
     store, execution_id = engine.store, execution.execution_id
@@ -131,10 +122,10 @@ async def explain_execution(
         deadlock=await find_deadlock(store, execution) if uses_lock else (),
         lost_wait=await lost_wait(store, execution),
         workers=workers,
-        ahead=ahead,
-        ahead_is_all=has_all_queues and ahead < AHEAD_MAX,
+        position=await position_of(engine, execution),
     )
-    if queues and len(workers) < WORKERS_MAX:
+    if is_eligible(execution) and 0 < len(workers) < WORKERS_MAX:
+        queues, _ = await competing_queues(engine, execution)
         facts = await with_slots(engine, facts, queues)
     others = await load_executions(engine, named_executions(facts), execution.namespace)
     return explain(replace(facts, kinds={other.execution_id: other.execution_kind for other in others}))
@@ -234,49 +225,3 @@ async def _incoming_edges(engine: Context, execution: Execution) -> tuple[EdgeSn
         return ()
     query = ListEdgesArgs(flow_id=execution.flow_id, direction=IncomingEdges(to_node=execution.execution_id))
     return (await engine.execute(query, namespace=execution.namespace)).edges
-
-
-async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
-    """Return the live workers that claim from the execution's lane."""
-    if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
-        return ()
-    scope = index_scope(execution.namespace, execution.lane_id)
-    rows = await engine.store.read_index(indexes.WORKER_LANES, scope, limit=WORKERS_MAX, descending=True)
-    workers = await load_all(engine.store, WorkerRegistration, members(rows))
-    return tuple(worker for worker in workers if worker.expires_at > now)
-
-
-async def _competing_queues(
-    engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
-) -> tuple[list[str], bool]:
-    """Return the lane's queues that compete for a queued execution's workers, and whether that is all."""
-    if all(row[0] != indexes.ELIGIBLE for row in index_rows(execution)):
-        return [], True
-    prefix = index_scope(execution.namespace, execution.lane_id, "")
-    scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
-    offers = {
-        (
-            worker.capabilities,
-            worker.kinds,
-            tuple(worker.versions.items()),
-            registered_formats(worker.journal_formats),
-        )
-        for worker in workers
-    }
-    matchers = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
-    capable = [matcher for matcher in matchers if matcher.serves(eligible_scope(execution))]
-    queues = [scope for scope in scopes if any(matcher.serves(scope) for matcher in capable)]
-    return queues, len(scopes) < SCOPES_MAX
-
-
-async def _ahead(engine: Context, execution: Execution, queues: list[str]) -> int:
-    """Return how many executions of these queues are ahead of this execution, up to ``AHEAD_MAX``."""
-    own_row, count = eligible_row(execution)[2:], 0
-    for scope in queues:
-        rows = await engine.store.read_index(
-            indexes.ELIGIBLE, scope, upto=own_row[0], limit=AHEAD_MAX + 1 - count
-        )
-        count += sum(row < own_row for row in rows)
-        if count >= AHEAD_MAX:
-            return AHEAD_MAX
-    return count

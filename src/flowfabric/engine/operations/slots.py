@@ -1,4 +1,4 @@
-"""Gathering the facts about the slots of the workers that a queued execution waits for."""
+"""Gathering the facts about the workers that a queued execution waits for, and their slots."""
 
 from __future__ import annotations
 
@@ -9,17 +9,30 @@ from msgspec.structs import replace
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
 from flowfabric.core.explain.workers import capable_workers
-from flowfabric.core.indexes import ELIGIBLE, WORKER_LEASES, index_scope
-from flowfabric.engine.operations.lists import load_outlines, members
+from flowfabric.core.indexes import ELIGIBLE, WORKER_LANES, WORKER_LEASES, index_scope
+from flowfabric.core.records import WorkerRegistration
+from flowfabric.engine.operations.lists import load_all, load_outlines, members
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.core.records import WorkerRegistration
+    from flowfabric.core.records import Execution
     from flowfabric.engine.context import Context
 
+WORKERS_MAX: Final = 200
+"""The maximum number of a lane's workers that are examined to explain an execution's state."""
 RUNS_MAX: Final = 1_000
 """The maximum number of running executions that are loaded to name their handlers."""
+
+
+async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
+    """Return the live workers that claim from the execution's lane."""
+    if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
+        return ()
+    scope = index_scope(execution.namespace, execution.lane_id)
+    rows = await engine.store.read_index(WORKER_LANES, scope, limit=WORKERS_MAX, descending=True)
+    workers = await load_all(engine.store, WorkerRegistration, members(rows))
+    return tuple(worker for worker in workers if worker.expires_at > now)
 
 
 async def with_slots(engine: Context, facts: Facts, queues: Sequence[str]) -> Facts:

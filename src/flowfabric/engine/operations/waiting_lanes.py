@@ -21,12 +21,7 @@ from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.state import is_eligible, public_state
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.core.waiting_causes import causes_of, has_waited_long, likeness, needs_operator
-from flowfabric.engine.operations.explain import (
-    WORKERS_MAX,
-    budget_name_of,
-    live_workers,
-    with_declared_capabilities,
-)
+from flowfabric.engine.operations.explain import budget_name_of, with_declared_capabilities
 from flowfabric.engine.operations.lists import (
     Group,
     closed_lanes,
@@ -35,7 +30,7 @@ from flowfabric.engine.operations.lists import (
     members,
 )
 from flowfabric.engine.operations.registry import operation
-from flowfabric.engine.operations.slots import read_loads
+from flowfabric.engine.operations.slots import WORKERS_MAX, live_workers, read_loads
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution, Lane

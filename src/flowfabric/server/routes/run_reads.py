@@ -8,13 +8,16 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.client.documents import RunAnswer, RunSummary, StepList, run_document, step_list
+from flowfabric.client.runs import ENDED
 from flowfabric.client.updates import ExecutionCursor
 from flowfabric.contracts.check import check
 from flowfabric.contracts.events import FROM_START
+from flowfabric.contracts.explaining import ReadPositionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.logs import LogsPage, ReadLogsArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import ReadStepsArgs, StepOrder
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.filters import failing_try_of
@@ -57,7 +60,7 @@ class RunList(msgspec.Struct):
 
 @plain_route("GET", "/v1/runs", "list_execution_summaries", returns=RunList, query=FILTER_QUERY | PAGE)
 async def list_runs(request: ApiRequest) -> Response:
-    """List the runs that match a filter, without their inputs and results."""
+    """List the runs that match a filter, without their inputs, results and positions."""
     engine, limit = request.engine, request.query_number("limit", PAGE_ROWS, PAGE_ROWS_MAX)
     if not limit:
         raise errors.InvalidInput(field="limit", value=limit, rule=f"from 1 to {PAGE_ROWS_MAX}")
@@ -77,8 +80,7 @@ async def list_runs(request: ApiRequest) -> Response:
 @plain_route("GET", "/v1/runs/{execution_id}", "read_run", returns=RunAnswer, query=WAIT)
 async def read_run(request: ApiRequest) -> Response:
     """Read a run, and optionally wait for it to end."""
-    view = await wait_for_run(request, request.path_id("execution_id"), with_input=True)
-    return request.respond(run_document(view, with_input=True))
+    return request.respond(await _whole_run(request, request.path_id("execution_id")))
 
 
 @plain_route("GET", "/v1/runs/by-key/{key}", "read_run", returns=RunAnswer, query=WAIT)
@@ -89,8 +91,7 @@ async def read_run_by_key(request: ApiRequest) -> Response:
     page = await request.engine.execute(search, namespace=request.own_namespace)
     if not page.executions:
         raise errors.ExecutionNotFound(idempotency_key=key)
-    view = await wait_for_run(request, page.executions[0].execution_id, with_input=True)
-    return request.respond(run_document(view, with_input=True))
+    return request.respond(await _whole_run(request, page.executions[0].execution_id))
 
 
 @plain_route(
@@ -126,6 +127,14 @@ async def follow_run(request: ApiRequest) -> Response:
         return RunUpdateSource(request, execution_id, ExecutionCursor.parse(cursor or FROM_START))
 
     return await live_response(request, source_at, is_typed=True)
+
+
+async def _whole_run(request: ApiRequest, execution_id: str) -> RunAnswer:
+    view = await wait_for_run(request, execution_id, with_input=True)
+    run = run_document(view, with_input=True)
+    may_wait = view.public_state not in ENDED and view.public_state is not PublicState.ACTIVE
+    run.position = await request.execute(ReadPositionArgs(execution_id=execution_id)) if may_wait else None
+    return run
 
 
 def _page_fields(request: ApiRequest) -> dict[str, object]:

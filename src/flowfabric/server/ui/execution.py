@@ -13,7 +13,7 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
-from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import POSITION_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.reads import (
@@ -102,6 +102,7 @@ async def execution(request: PageRequest) -> Context:
         "run": run,
         "is_over": is_over,
         "explanation": explanation,
+        "position_max": POSITION_MAX,
         "needs_operator": explanation.code in NEEDS_OPERATOR,
         "can_debug": ID_TAG not in snapshot.tags,  # A Celery task keeps no journal to follow.
         "shown": await shown_states(request, [run]),
