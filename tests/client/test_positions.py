@@ -55,9 +55,8 @@ async def set_lane(ff, state):
 async def fill(ff, sim, line):
     """Close a line, and return the kind, the input and the options of a run that waits in it."""
     await ff.create_quota("q", max_requests=1, per=DAY)
-    await ff.create_budget(
-        "provider", hard={"tokens": 60 if line == "closed budget" else 100}, on_hard_limit="pause"
-    )
+    policy = {"per": DAY} if line == "per budget" else {"on_hard_limit": "pause"}
+    await ff.create_budget("provider", hard={"tokens": 60 if line == "closed budget" else 100}, **policy)
     kind, value, options = {
         "lane": ("job", 1, {"lane": "unserved"}),
         "quota": ("job", 1, {"quota": "q"}),
@@ -65,6 +64,7 @@ async def fill(ff, sim, line):
         "budget": ("call", False, {"budgets": ["provider"]}),
         "suspended budget": ("call", True, {"budgets": ["provider"]}),
         "closed budget": ("call", False, {"budgets": ["provider"]}),
+        "per budget": ("call", False, {"budgets": ["provider"]}),
         "lock": ("nap", None, {"lock": "ada"}),
     }[line]
     if line != "lane":
@@ -74,7 +74,7 @@ async def fill(ff, sim, line):
     return kind, value, options
 
 
-LINES = ["quota", "lane", "keyed quota", "budget", "suspended budget", "closed budget", "lock"]
+LINES = ["quota", "lane", "keyed quota", "budget", "suspended budget", "closed budget", "per budget", "lock"]
 
 
 @everywhere
@@ -96,12 +96,12 @@ async def test_a_tenant_counts_its_own_runs_and_a_run_without_one_counts_all(ff,
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-@pytest.mark.parametrize("line", ["quota", "keyed quota", "closed budget"])
+@pytest.mark.parametrize("line", ["quota", "keyed quota", "closed budget", "per budget"])
 async def test_a_backlog_that_is_only_partly_blocked_is_one_queue(ff, sim, line, tenant):
     kind, value, options = await fill(ff, sim, line)
     runs = await one_by_one(ff, sim, kind, value, [tenant] * 3, **options)
     await set_lane(ff, LaneState.PAUSED)
-    runs += await one_by_one(ff, sim, kind, value, [tenant] * 3, **options)
+    runs += await ff.submit_many(kind, [value] * 3, tenant=tenant, **options)
     assert await places(runs) == [0, 1, 2, 3, 4, 5]
     await set_lane(ff, LaneState.ACTIVE)
     await sim.settle()

@@ -184,9 +184,10 @@ async def _add_lane_waiters(engine: Context, execution: Execution, ahead: _Ahead
     await _add_claimable(engine, execution, ahead, eligible_row(execution)[2])
     if execution.admitted_round is None:
         await _add_blocked_by_quota(execution, ahead)
-    if execution.policy is not None and execution.policy.budget_ids and not execution.lease_epoch:
+    is_new = not (execution.lease_epoch or execution.lacks_headroom)
+    if is_new and execution.policy is not None and execution.policy.budget_ids:
         for budget in await load_all(engine.store, Budget, map(budget_identity, execution.policy.budget_ids)):
-            if budget.closed_at is not None and not execution.lacks_headroom:
+            if budget.closed_at is not None or budget.per_ms:
                 await ahead.add_budget(budget.budget_id, _END_OF_QUEUE)
 
 
