@@ -53,7 +53,7 @@ async def test_the_answer_can_wait_for_the_end(client: httpx.AsyncClient, engine
         run = (await waiting).json()
     assert (run["public_state"], run["result"]) == ("completed", {"said": "hello"})
     again = (await client.get(f"/v1/runs/{run['execution_id']}?wait_ms=30000")).json()
-    assert again == run | {"input": None, "input_base64": None}
+    assert again == run | {"input": None, "input_base64": None, "position": None}
 
 
 async def test_a_result_comes_without_the_marks_for_python(client: httpx.AsyncClient, engine: Engine) -> None:

@@ -125,6 +125,7 @@ async def reads(ff, task, run):
     link = await run.waitpoint_link("word", public_url="https://flows.example")
     seen = [await run.state(), (await run.view()).execution_kind, await run.notes(), await run.summary()]
     assert (await run.explain()).sentence
+    assert await run.position() is None
     return [*seen, link.startswith("https://"), (await run.wait()).public_state]
 
 

@@ -44,7 +44,7 @@ class Run(Twin[AsyncRun[T]]):
     explain = journalled(AsyncRun.explain)
     """Return the explanation of the run's state, as ``flowfabric explain`` does."""
     position = journalled(AsyncRun.position)
-    """Estimate how many runs wait before this one, or return None if it waits in no queue."""
+    """Estimate how many runs wait before this one for its lane, quota, budget or lock."""
     wait = journalled(AsyncRun.wait)
     """Wait for the run to end, successfully or not, and return a snapshot of its final state."""
     cancel = journalled(AsyncRun.cancel)

@@ -45,8 +45,10 @@ _Requests: TypeAlias = "Sequence[tuple[Command[Any], Envelope]]"
 
 def with_series(requests: Iterable[tuple[Command[R], Envelope]]) -> list[tuple[Command[R], Envelope]]:
     """Give each stretch of submissions with ascending ids a ``Series``."""
-    marked, series, previous_id = [], None, ""
+    marked: list[tuple[Command[Any], Envelope]] = []
+    series, previous_id = None, ""
     for command, envelope in requests:
+        # The command has not been checked yet, so its id may have any type.
         if type(command) is not CreateExecutionArgs or type(command.execution_id) is not str:
             marked.append((command, envelope))
             series = None
