@@ -7,7 +7,7 @@ A limit of 0 means unlimited.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -91,6 +91,10 @@ class BudgetExists(Outcome, tag="AlreadySatisfied"):
 CreateBudgetResult: TypeAlias = BudgetCreated | BudgetExists
 
 
+PER_MARK_MS: Final = 1
+"""A ``reset_interval_ms`` that means nothing beside ``per_ms``, and that a server of 0.2.0 refuses."""
+
+
 class CreateBudgetArgs(Command[CreateBudgetResult]):
     """Create a budget. ``dimensions``, ``hard_limits`` and ``soft_limits`` are parallel lists.
 
@@ -130,7 +134,8 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
         """Check that the lists have equal lengths, dimensions are unique and the period is valid."""
         require_parallel(self.dimensions, hard_limits=self.hard_limits, soft_limits=self.soft_limits)
         require_distinct(self.dimensions)
-        if 0 < self.reset_interval_ms < BUDGET_PERIOD_MS_MIN:
+        is_marked = self.per_ms and self.reset_interval_ms == PER_MARK_MS
+        if 0 < self.reset_interval_ms < BUDGET_PERIOD_MS_MIN and not is_marked:
             raise InvalidInput(
                 field="reset_interval_ms",
                 value=self.reset_interval_ms,
@@ -142,7 +147,7 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
         if self.per_ms < BUDGET_PERIOD_MS_MIN:
             rule = "at least one second"
             raise InvalidInput(field="per", value=f"{self.per_ms} ms", rule=rule, rule_is="condition")
-        if self.reset_interval_ms:
+        if self.reset_interval_ms and not is_marked:
             rule = "given without reset_every, because amounts either expire one by one or are reset together"
             raise InvalidInput(field="per", value=f"{self.per_ms} ms", rule=rule, rule_is="condition")
         if self.on_hard_limit is OnHardLimit.CANCEL:
@@ -225,6 +230,11 @@ class HoldBudgetArgs(Command[BudgetHeld]):
     duration_ms: DurationMs
     """The length of the hold. More than five minutes count as five minutes."""
     reason: Text = ""
+    execution_id: ExecutionId | None = None
+    """The execution whose request was refused. It may hold a budget that another namespace shares with it.
+
+    A budget without ``per`` is then left alone instead of refusing the command.
+    """
 
 
 class BudgetStatus(Value):

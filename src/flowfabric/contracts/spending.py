@@ -100,6 +100,8 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     """The ids of the handler's blocks that enclose this one."""
     keeps_worker: bool = False
     """Whether the caller waits on its worker, where it is in no queue. The budget then keeps room for it."""
+    if_limited: AmountByDimension = msgspec.field(default_factory=dict)
+    """Without a budget, further amounts that count only if the execution or an ancestor limits them."""
 
 
 class UsageSettled(Outcome, tag="Settled"):
@@ -119,6 +121,8 @@ class SettleUsageArgs(Command[SettleUsageResult]):
     reservation_id: Name
     spent: AmountByDimension
     budget_id: BudgetId | None = None
+    if_limited: AmountByDimension = msgspec.field(default_factory=dict)
+    """See ``ReserveUsageArgs``."""
 
 
 RecordCostResult: TypeAlias = UsageCounted | OverLimit
@@ -233,7 +237,7 @@ class TopSpenders(Value):
 
 
 class ListTopSpendersArgs(Command[TopSpenders]):
-    """List a budget's largest spenders in its current period."""
+    """List a budget's largest spenders since its last reset. With ``per``, expired amounts count too."""
 
     budget_id: BudgetId
     dimension: Name | None = None

@@ -221,7 +221,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "declare_schedule",
     ),
     # Workers may expire an execution too, because the command has no effect before the execution's deadline.
-    _WORKS | _OPERATES: ("expire_execution", "read_hash_seed"),
+    _WORKS | _OPERATES: ("expire_execution", "hold_budget", "read_hash_seed"),
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
     _READS | _SIGNALS: ("find_run", "list_questions", "read_reply"),
     _OPERATES: (

@@ -379,6 +379,10 @@ class ReserveBlock:
         """Return the part of the amounts that this block itself reserves in an account, or charges to it."""
         return amounts
 
+    def _if_limited(self, _account: str | None, _amounts: Amounts) -> Amounts:
+        """Return the further part of the amounts that counts only if the execution's own limits name it."""
+        return {}
+
     @property
     def _is_stored(self) -> bool:
         """Whether the current reservation is in the journal, so that a re-run would inherit it."""
@@ -425,6 +429,7 @@ class ReserveBlock:
                         fence=runtime.claim.fence,
                         reservation_id=reservation_id,
                         amounts=self._share(budget_id, amounts),
+                        if_limited=self._if_limited(budget_id, amounts),
                         budget_id=budget_id,
                         known_dimensions_only=self._budget is None,
                         step=current_step() if budget_id is None else "",
@@ -508,6 +513,7 @@ class ReserveBlock:
                 execution_id=runtime.execution_id,
                 reservation_id=reservation_id,
                 spent=self._share(account, spent),
+                if_limited=self._if_limited(account, spent),
                 budget_id=account,
             )
             for account in (self._accounts if accounts is None else accounts)

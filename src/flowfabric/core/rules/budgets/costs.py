@@ -114,6 +114,12 @@ def cost_chain(work: Work, execution_id: str, deltas: Deltas) -> list[ExecutionC
     return costs
 
 
+def with_limited(work: Work, execution_id: str, amounts: Deltas, optional: Deltas) -> Deltas:
+    """Return the amounts, with those of ``optional`` that the execution or an ancestor has a limit for."""
+    costs = cost_chain(work, execution_id, amounts) if optional else ()
+    return amounts | {name: optional[name] for cost in costs for name in cost.limits if name in optional}
+
+
 def add_cost(work: Work, costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
     """Add amounts to an execution's own cost, and to the totals that include descendants.
 

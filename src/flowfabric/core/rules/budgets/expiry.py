@@ -17,6 +17,7 @@ from flowfabric.core.records import EXPIRED, Budget, BudgetUsage, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.budgets.manage import (
     begin_period,
+    budget_of,
     budget_subject,
     date_settled_usage,
     get_budget,
@@ -69,7 +70,12 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
         BudgetNotFound: the budget does not exist.
         InvalidInput: the budget has no ``per``.
     """
-    budget = get_budget(work, args.budget_id)
+    if args.execution_id is None:
+        budget = get_budget(work, args.budget_id)
+    else:
+        budget = budget_of(work, work.execution(args.execution_id, unchecked=True), args.budget_id)
+        if not budget.per_ms:
+            return BudgetHeld(held_until=work.now)
     if not budget.per_ms:
         rule_text = "a budget with per, because only that kind is held; to stop its runs, pause their lane"
         raise errors.InvalidInput(field="budget", value=budget.name or budget.budget_id, rule=rule_text)

@@ -44,7 +44,7 @@ from flowfabric.core.records import (
     ledger_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.budgets.costs import add_cost, cost_chain, exceeded_limit
+from flowfabric.core.rules.budgets.costs import add_cost, cost_chain, exceeded_limit, with_limited
 from flowfabric.core.rules.budgets.manage import (
     budget_of,
     close_budget,
@@ -121,17 +121,18 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         attempt_index=attempt.attempt_index if args.is_lasting else None,
     )
     if args.budget_id is None:
-        costs = cost_chain(work, args.execution_id, args.amounts)
+        amounts = with_limited(work, args.execution_id, args.amounts, args.if_limited)
+        costs = cost_chain(work, args.execution_id, amounts)
         result: ReserveUsageResult | None = None
         if _find_reservation(costs[0], args.reservation_id) is not None:
             result = UsageCounted()
         elif not args.is_forced:
-            result = exceeded_limit(execution, costs, args.amounts)
+            result = exceeded_limit(execution, costs, amounts)
         if result is not None:
             work.discard()
             return result
-        add_cost(work, costs, args.amounts, args.step)
-        _add_reservation(costs[0], reservation)
+        add_cost(work, costs, amounts, args.step)
+        _add_reservation(costs[0], replace(reservation, amounts=amounts))
         return UsageCounted()
 
     budget = budget_of(work, execution, args.budget_id)
@@ -179,7 +180,8 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         cost = work.read(ExecutionCost, args.execution_id)
         reservation = _find_reservation(cost, args.reservation_id)
         if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
-            deltas = added(args.spent, negated(reservation.amounts))
+            spent = with_limited(work, args.execution_id, args.spent, args.if_limited)
+            deltas = added(spent, negated(reservation.amounts))
             costs = cost_chain(work, args.execution_id, deltas)
             add_cost(work, costs, deltas, reservation.step)
             _remove_reservation(costs[0], reservation)
