@@ -8,9 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric import ApprovalRequest, Every, Fatal, FlowFabric, RunExpired, RunFailed, Task, errors
+from flowfabric.client.budgets import budget_creation
+from flowfabric.contracts.budgets import GetBudgetStatusArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ExpireExecutionArgs, ExpireReason
 from flowfabric.contracts.leases import ClaimBatchArgs, RevokeLeaseArgs
-from flowfabric.engine.ids import new_execution_id, new_lease_id
+from flowfabric.engine.ids import new_execution_id, new_lease_id, new_uuid4
+from flowfabric.integrations.httpx import http_client
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from tests.worker.stage import working
@@ -22,9 +25,14 @@ PATIENCE_S = 20
 
 
 @pytest.fixture
-async def operator():
+def namespace():
+    return "default"
+
+
+@pytest.fixture
+async def operator(namespace):
     """An app on the server's own store."""
-    async with FlowFabric("memory://") as app:
+    async with FlowFabric("memory://", namespace=namespace) as app:
         yield app
 
 
@@ -35,7 +43,7 @@ async def remote(operator, monkeypatch):
     service = Service(operator.engine, ServerOptions(tokens=(entry,)))
     transport = httpx.ASGITransport(make_app(service))
     monkeypatch.setattr(HttpEngine, "__init__", partialmethod(HttpEngine.__init__, transport=transport))
-    async with FlowFabric("http://server", token=TOKEN) as app:
+    async with FlowFabric("http://server", token=TOKEN, namespace=operator.namespace) as app:
         yield app
     service.close()
 
@@ -235,3 +243,24 @@ async def test_a_remote_worker_submits_nothing_but_a_detached_child_of_its_own_l
         await remote.engine.execute(refused)
     with pytest.raises(errors.ExecutionNotFound):
         await operator.run(refused.execution_id).view()
+
+
+@pytest.mark.parametrize(("namespace", "is_shared"), [("default", False), ("shop", True)])
+async def test_a_remote_worker_holds_its_budget_after_a_429(operator, remote, monkeypatch, is_shared):
+    creation = budget_creation("llm", operator.namespace, hard={"requests": 10}, per_ms=60_000)
+    if is_shared:
+        creation = replace(creation, budget_id=new_uuid4(), name="", namespace="default")
+        monkeypatch.setattr(operator.engine, "namespace", None)  # Only an unbound caller may attach it.
+    await (operator if is_shared else remote).engine.execute(creation, namespace=creation.namespace)
+    headers = {"retry-after": "200", "x-should-retry": "false"}
+    transport = httpx.MockTransport(lambda _: httpx.Response(429, headers=headers))
+
+    @remote.handler
+    async def ask(task: Task) -> int:
+        return (await http_client(task, transport=transport).post("http://model.test/")).status_code
+
+    assert await result_of(operator, remote, ask, budgets=[creation.budget_id]) == 429
+    read = GetBudgetStatusArgs(budget_id=creation.budget_id)
+    status = await operator.engine.execute(read, namespace=creation.namespace)
+    assert (status.usage, status.per_ms) == ({"requests": 1}, 60_000)
+    assert status.held_until >= status.created_at + 200_000

@@ -17,6 +17,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, beside_paid_calls, has_counted
+from flowfabric.task.calls.reservations import REQUESTS
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.text_frames import FRAME_CHARS_MAX, TextFrames
 from flowfabric.task.journal.entries import attachment_key
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "FRAME_CHARS_MAX",
+    "REQUESTS",
     "Integration",
     "LibraryStep",
     "PaidCall",

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import aclosing, closing, suppress
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
+from contextlib import aclosing, closing, contextmanager, suppress
+from contextvars import ContextVar
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from flowfabric.integrations.http_steps.exchanges import Exchange, Settings
 from flowfabric.integrations.http_steps.signing import Signer
@@ -22,6 +23,9 @@ from flowfabric.task.integration import Integration
 from flowfabric.task.sync import SyncTask
 from flowfabric.task.task import Task
 from flowfabric.util.arguments import refusal
+
+_receiving: Final[ContextVar[Transfer | None]] = ContextVar("flowfabric_transfer", default=None)
+"""The transfer for which the library is sending. Only its private method sees every request of a redirect."""
 
 
 def make_client(
@@ -56,7 +60,9 @@ class _AsyncClient:
         send = super().send  # type: ignore[misc]
 
         async def receive(exchange: Exchange, transfer: Transfer) -> None:
-            async with aclosing(await send(request, stream=True, **options)) as response:
+            with _sending_for(transfer):
+                response = await send(request, stream=True, **options)
+            async with aclosing(response):
                 exchange.add_response(transfer, response)
                 async for chunk in response.aiter_bytes():
                     transfer.add_chunk(chunk)
@@ -66,6 +72,12 @@ class _AsyncClient:
         as_stream = functools.partial(stream_class, self._steps.run) if stream else None
         signer = Signer(self._steps.library, self, request, options, send)
         return await Exchange(self._steps, self, signer, receive, as_stream).response()
+
+    async def _send_single_request(self, request: Any) -> Any:
+        transfer = _receiving.get() or Transfer(self._steps.library, request)
+        with transfer.sending():
+            transfer.latest = await super()._send_single_request(request)  # type: ignore[misc]
+        return transfer.latest
 
 
 class _Client:
@@ -77,7 +89,9 @@ class _Client:
         in_loop = run.loop.call_soon_threadsafe
 
         def receive_in_thread(exchange: Exchange, transfer: Transfer) -> None:
-            with closing(send(request, stream=True, **options)) as response:
+            with _sending_for(transfer):
+                response = send(request, stream=True, **options)
+            with closing(response):
                 in_loop(exchange.add_response, transfer, response)
                 for chunk in response.iter_bytes():
                     if transfer.is_closed:
@@ -96,6 +110,12 @@ class _Client:
         as_stream = functools.partial(stream_class, run) if stream else None
         signer = Signer(self._steps.library, self, request, options, send)
         return run.block_on(Exchange(self._steps, self, signer, receive, as_stream).response())
+
+    def _send_single_request(self, request: Any) -> Any:
+        transfer = _receiving.get() or Transfer(self._steps.library, request)
+        with transfer.sending():
+            transfer.latest = super()._send_single_request(request)  # type: ignore[misc]
+        return transfer.latest
 
 
 class _AsyncStream:
@@ -128,6 +148,16 @@ class _Stream:
         else:
             with suppress(RuntimeError):  # the loop is closed, so the step has ended
                 self._run.loop.call_soon_threadsafe(self._transfer.stop)
+
+
+@contextmanager
+def _sending_for(transfer: Transfer) -> Generator[None, None, None]:
+    token = _receiving.set(transfer)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+            _receiving.reset(token)
 
 
 @functools.cache

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from http import HTTPStatus
 from types import ModuleType
 from typing import Any, Final
 
@@ -40,11 +41,11 @@ from flowfabric.integrations.http_steps.recordings import (
 )
 from flowfabric.integrations.http_steps.responses import build_response
 from flowfabric.integrations.http_steps.signing import Signer
-from flowfabric.integrations.http_steps.transfers import Transfer
+from flowfabric.integrations.http_steps.transfers import Transfer, unsent_errors
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.calls.backoff import hint_ms
-from flowfabric.task.integration import Integration, UnrecordedAnswer, Variant
+from flowfabric.task.integration import Integration, PaidCall, UnrecordedAnswer, Variant
 from flowfabric.task.task import Task
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -242,20 +243,21 @@ class Exchange:
                 await self._receive_until_closed(transfer)
             except Exception as error:
                 self._credentials.mask_error(error)
-                unsent = (library.ConnectError, library.ConnectTimeout, library.PoolTimeout)
-                refused = (library.UnsupportedProtocol, library.LocalProtocolError, library.HTTPStatusError)
-                if isinstance(error, unsent + refused) or (transfer.response and transfer.head is None):
+                is_unanswered = isinstance(error, (*unsent_errors(library), library.HTTPStatusError))
+                if is_unanswered or (transfer.response and transfer.head is None):
                     paid.was_free()
                 if self._as_stream is None or transfer.head is None:
+                    await _count_requests(paid, transfer)
                     raise
                 broken = error
 
             response, body = transfer.response, b"".join(transfer.chunks)
-            answer = await _answer_of(request, response, body)
-            problem = _problem_of(transfer, answer, broken)
             if not response.is_success:
                 paid.was_free()
-            else:
+            await _count_requests(paid, transfer)
+            answer = await _answer_of(request, response, body)
+            problem = _problem_of(transfer, answer, broken)
+            if response.is_success:
                 count_answer(
                     paid, request, answer, self._usage_of(transfer, body, is_complete=problem is None)
                 )
@@ -356,6 +358,15 @@ class Exchange:
             f"The response to {self._identity.label!r} has arrived, but {error}. Give the app the codec "
             "Offload, or make this request with an ordinary client in a step that stores the body elsewhere."
         )
+
+
+async def _count_requests(paid: PaidCall, transfer: Transfer) -> None:
+    """Count the requests that were sent, and hold their budgets if the server asks for a pause."""
+    paid.has_sent(transfer.sent)
+    response = transfer.latest
+    is_refused = response is not None and response.status_code == HTTPStatus.TOO_MANY_REQUESTS
+    if is_refused and "retry-after" in response.headers:
+        await paid.hold_budgets(response.headers["retry-after"])
 
 
 def _cookie_lines(response: Any) -> list[str]:

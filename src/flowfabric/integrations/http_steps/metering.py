@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from flowfabric.integrations.http_steps.formats import Answer
-from flowfabric.task.integration import Integration, PaidCall
+from flowfabric.task.integration import REQUESTS, Integration, PaidCall
 
 Usage = Callable[[], Mapping[str, int] | None]
 
@@ -18,9 +18,9 @@ _REMEDY: Final = (
 
 
 def reservation_for(run: Integration, request: Any, reserve: dict[str, int]) -> dict[str, int]:
-    """Return the amounts to reserve for a request. Fetching an answer that was paid for needs no room."""
+    """Return the amounts to reserve for a request. Fetching an answer that was paid for is only a request."""
     is_fetch = request.method in SAFE_METHODS and any(map(run.has_counted, request.url.path.split("/")[-2:]))
-    return dict.fromkeys(reserve, 0) if reserve and is_fetch else reserve
+    return {name: 0 if is_fetch and name != REQUESTS else amount for name, amount in reserve.items()}
 
 
 def count_answer(paid: PaidCall, request: Any, answer: Answer, usage: Usage | None) -> None:

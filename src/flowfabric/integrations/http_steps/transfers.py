@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.integrations.http_steps.recordings import FailedResponse
 from flowfabric.reruns.awaits import Join
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator
     from types import ModuleType
 
     from flowfabric.integrations.http_steps.recordings import Recording
@@ -24,6 +25,8 @@ class Transfer:
 
     Attributes:
         response: the server's response, or None if there is none yet or it comes from the journal.
+        sent: the number of requests that were sent for it, including redirects and those of ``auth``.
+        latest: the response to the last of them, even if a hook has raised an exception for it.
         head: the status and headers for the reader, unless the response is an error.
         receiving: the asyncio task that receives a streamed response.
         step: the request's step, once it has its place in the journal.
@@ -35,6 +38,8 @@ class Transfer:
 
     def __init__(self, library: ModuleType, request: Any) -> None:
         self.response: Any = None
+        self.sent = 0
+        self.latest: Any = None
         self.head: Recording | None = None
         self.chunks: list[bytes] = []
         self.receiving: asyncio.Future[None] | None = None
@@ -57,6 +62,16 @@ class Transfer:
             self.running.result()
         assert self.head is not None
         return self.head
+
+    @contextmanager
+    def sending(self) -> Generator[None, None, None]:
+        """Count the request that the block sends, unless it never leaves. Any thread may call this."""
+        self.sent += 1
+        try:
+            yield
+        except unsent_errors(self._library):
+            self.sent -= 1
+            raise
 
     def add_head(self, head: Recording) -> None:
         """Pass the status and headers to the reader."""
@@ -126,3 +141,9 @@ class Transfer:
     def _wake(self) -> None:
         while self._waiting:
             self._waiting.pop().wake()
+
+
+def unsent_errors(library: ModuleType) -> tuple[type[Exception], ...]:
+    """Return a client library's errors that mean that the server has received no request."""
+    unconnected = library.ConnectError, library.ConnectTimeout, library.PoolTimeout
+    return *unconnected, library.UnsupportedProtocol, library.LocalProtocolError

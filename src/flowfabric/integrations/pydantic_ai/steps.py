@@ -27,20 +27,18 @@ from pydantic_ai.durable_exec import (
 )
 from pydantic_ai.exceptions import (
     FallbackExceptionGroup,
-    ModelAPIError,
     ModelConnectionError,
     ModelHTTPError,
     ModelQuotaExceededError,
     ModelRateLimitError,
     ModelRequestRejectedError,
     ModelUnavailableError,
-    UsageLimitExceeded,
-    UserError,
 )
 from pydantic_ai.messages import ModelResponse
 
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.sent_requests import count_answer, count_failure, is_unsent
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.streaming import ending_answers, require_end
 from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
@@ -218,6 +216,7 @@ async def _metered_description(request: _Request, paid: PaidCall) -> Any:
         _count_subagent(usage, paid)
     else:
         paid.was_free()
+        paid.has_sent(0)
     return result
 
 
@@ -232,6 +231,7 @@ async def _metered_tool(usage: StepUsage, request: _Request, paid: PaidCall) -> 
 
 
 def _count_subagent(usage: dict[str, Any], paid: PaidCall) -> None:
+    paid.has_sent(usage.get("requests") or 1)
     if usage.get("output_tokens"):
         paid.count(lambda: {"tokens": _tokens_of(usage)})
     else:
@@ -247,6 +247,7 @@ async def _sent(request: _Request, paid: PaidCall) -> Any:
         if _has_cost_nothing(error):
             paid.was_free()
         paid.cost_at_least(tokens=_tokens_billed_before(error))
+        await count_failure(paid, error)
         raise
 
 
@@ -263,6 +264,7 @@ async def _metered(request: _Request, paid: PaidCall, *, is_streamed: bool = Fal
     # A `FallbackModel` makes several requests in one step, and the answers that it rejects are billed too.
     attempts = (response, *(response.get("failed_attempts") or ()))
     used = sum(_tokens_of(attempt["usage"]) for attempt in attempts if attempt.get("usage"))
+    await count_answer(paid, attempts[1:])
     if is_streamed:
         try:
             require_end(response)
@@ -300,8 +302,4 @@ def _has_cost_nothing(error: BaseException) -> bool:
     """Return whether a request was never sent, or was refused before the provider generated any output."""
     if isinstance(error, FallbackExceptionGroup):
         return all(map(_has_cost_nothing, error.exceptions))
-    if isinstance(error, ModelConnectionError):
-        return error.phase in ("pool", "connect")
-    if isinstance(error, ModelAPIError):
-        return isinstance(error, _REFUSALS) and not error.in_stream
-    return isinstance(error, (UserError, UsageLimitExceeded, ConnectionRefusedError))
+    return is_unsent(error) or (isinstance(error, _REFUSALS) and not error.in_stream)

@@ -2,6 +2,8 @@
 
 - A call is a ``task.reserve`` block inside a step, so it counts each time that it is really made.
 - Known usage counts, and otherwise the reservation does. If neither exists, a warning says so.
+- A request that was sent counts in ``requests``, whatever its answer. Unless the caller names that dimension,
+  it counts only in the budgets and limits that have it.
 - Counting never fails the step, since that would lose the answer and pay for it again.
 - Usage counts once although several layers see it: ``task.reserve``, an agent and its HTTP client.
 """
@@ -17,13 +19,16 @@ from typing import TYPE_CHECKING, Final, Self
 
 from flowfabric import errors
 from flowfabric.codec import Unencodable
+from flowfabric.contracts.budgets import GetBudgetStatusArgs, HoldBudgetArgs
+from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.core.journal.roles import Role
-from flowfabric.task.calls.reservations import Amounts, ReserveBlock, largest
+from flowfabric.task.calls.reservations import REQUESTS, Amounts, ReserveBlock, largest
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.blocks import transparent_context
+from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -59,6 +64,8 @@ class PaidCall(ReserveBlock):
     def __init__(self, runtime: Runtime, name: str, reserve: Mapping[str, int] | None) -> None:
         super().__init__(runtime, None, dict(reserve or NO_RESERVATION))
         self._name = name
+        self._given, self._amounts = self._amounts, {REQUESTS: 1} | self._amounts
+        self._names_requests = REQUESTS in self._given
         self._around: list[ReserveBlock] = []
         self._credits: list[tuple[ReserveBlock, str, int]] = []
         """The amounts that enclosing blocks have reserved for this call, and later those that they charge."""
@@ -73,7 +80,7 @@ class PaidCall(ReserveBlock):
         ]
         named = {account for block in self._around for account in block._accounts if account is not None}
         self._accounts = [*sorted(named.union(self._runtime.budget_ids)), None]
-        self._loans = self._credits = self._spread(self._amounts, ReserveBlock._lend)
+        await self._borrow()
         try:
             await self.enter()
         except BaseException:
@@ -94,13 +101,42 @@ class PaidCall(ReserveBlock):
             await self._journal.record_marker(journal_key, Role.USAGE_CHARGED, counted, is_finished_work=True)
 
     @property
+    def has_inner_requests(self) -> bool:
+        """Whether a layer inside the call, such as an HTTP client, has counted the call's requests."""
+        return bool(self._inner.get(REQUESTS))
+
+    @property
     def reserves_tokens(self) -> bool:
         """Whether the call has reserved tokens, which count unless its usage becomes known."""
         return bool(self._amounts.get("tokens"))
 
     def was_free(self) -> None:
-        """State that the call has cost nothing, for example because it was refused or never sent."""
-        self.settle(dict.fromkeys(self._spent, 0))
+        """State that the call has cost nothing but its requests, for example because it was refused."""
+        self.settle(dict.fromkeys(_without_requests(self._spent), 0))
+
+    def has_sent(self, requests: int) -> None:
+        """State how many requests the call has sent. Each counts the amount that was reserved for one."""
+        self.settle({REQUESTS: requests * self._amounts[REQUESTS]})
+
+    async def hold_budgets(self, retry_after: str) -> None:
+        """Hold the call's budgets that have ``per``, given a 429's ``Retry-After``. This never fails."""
+        engine, namespace = self._runtime.leased.engine, self._runtime.leased.namespace
+        # Each hold is sent once: after an outage it would be out of date, and the next 429 repeats it.
+        for budget_id in filter(None, self._accounts):
+            try:
+                if not (delay_ms := retry_after_ms(retry_after, await engine.now())):
+                    return
+                hold = HoldBudgetArgs(
+                    budget_id=budget_id,
+                    duration_ms=round(min(delay_ms, BUDGET_HOLD_MS_MAX)),
+                    reason="the provider responded with status 429",
+                    execution_id=self._runtime.execution_id,
+                )
+                await engine.execute(hold, namespace=namespace)
+            except Exception as error:  # noqa: BLE001 - the response must not be lost
+                # A server of 0.2.0 does not know the operation, and creates no budget that it would affect.
+                if not (isinstance(error, errors.InvalidInput) and error.field == "operation"):
+                    log.warning("A budget of %s could not be held: %s", self._name, summary(error))
 
     def cost_at_least(self, **amounts: int) -> None:
         """State a lower bound of the cost, which counts if it exceeds the reservation."""
@@ -117,11 +153,12 @@ class PaidCall(ReserveBlock):
         except Exception as error:  # noqa: BLE001 - the function is the user's
             self._warn("its usage could not be read", f"Correct the function that reads it: {summary(error)}")
             return False
+        self._names_requests |= REQUESTS in (amounts or ())
         return bool(amounts)
 
     def lacks_usage(self, remedy: str) -> None:
         """State that the call was paid, but reports no usage. A warning is logged if nothing counts."""
-        if not any(largest(self._spent, self._inner).values()):
+        if not any(self._named(largest(self._spent, self._inner)).values()):
             self._warn("it reports no usage", remedy)
 
     def count_once(self, answer_id: str, *, is_fetch: bool, may_be_new: bool) -> None:
@@ -138,17 +175,59 @@ class PaidCall(ReserveBlock):
             self.was_free()
             return
         counted = totals[-1] if totals and is_fetch else {}
-        total = largest(counted, self._spent)
-        self.settle({name: total[name] - counted.get(name, 0) for name in self._spent})
+        spent = _without_requests(self._spent)
+        total = largest(counted, spent)
+        self.settle({name: total[name] - counted.get(name, 0) for name in spent})
         if not totals or total != totals[-1]:
             self._marker = attachment_key(owner, Role.USAGE_CHARGED, len(totals)), total
             totals.append(total)
 
     def _warn(self, problem: str, remedy: str) -> None:
-        counted = "its reservation counts" if any(self._spent.values()) else "nothing counts for it"
+        is_reserved = any(self._named(self._spent).values())
+        counted = "its reservation counts" if is_reserved else "nothing counts for it"
         warn(log, Code.USAGE_UNKNOWN, f"{self._name} was answered, but {problem}, so {counted}", remedy)
 
+    def _named(self, amounts: Amounts) -> Amounts:
+        """Return the amounts without the requests, unless the caller has named that dimension."""
+        return amounts if self._names_requests else _without_requests(amounts)
+
+    def _load(self) -> None:
+        # The journal identifies a block by the amounts that its caller gave.
+        amounts, self._amounts = self._amounts, self._given
+        try:
+            super()._load()
+        finally:
+            self._amounts = amounts
+
     # Sharing the cost with enclosing blocks
+
+    async def _borrow(self) -> None:
+        """Take what the enclosing blocks have reserved for this call."""
+        for block in self._around:
+            if await _must_reserve_again(block):
+                await self._reserve_again(block)
+        self._loans = self._credits = self._spread(self._amounts, ReserveBlock._lend)
+
+    async def _reserve_again(self, block: ReserveBlock) -> None:
+        """Charge the requests of an enclosing block, and give it a new reservation for the next try.
+
+        Otherwise the try would wait for a further request while the block holds the refused one, which
+        cannot expire. Once all of a budget's calls were refused, they would wait for each other.
+        """
+        async with self._journal.unjournalled("reserve"):
+            await self._runtime.begin()
+            async with block._lock:
+                if not _has_used_only_requests(block):
+                    return
+                step, block._inner = next(reversed(block._begun)), {}
+                await block._record(counted=block._counted)
+                await block._charge(block._uncounted({REQUESTS: block._amounts[REQUESTS]}))
+                block.reservation_id = ""
+        if isinstance(block, PaidCall):
+            block._return_loans()
+            await block._borrow()
+        async with self._journal.unjournalled("reserve"):
+            await block.cover(step)
 
     def _spread(
         self, amounts: Amounts, take: Callable[[ReserveBlock, str, int], int]
@@ -158,7 +237,8 @@ class PaidCall(ReserveBlock):
         for name, amount in amounts.items():
             left = amount
             for block in self._around:
-                if left and block.is_open and block.reservation_id:
+                is_unknown = name not in self._named(amounts) and name not in block._amounts
+                if left and block.is_open and block.reservation_id and not is_unknown:
                     taken.append((block, name, part := take(block, name, left)))
                     left -= part
                     if name in block._amounts and not isinstance(block, PaidCall):
@@ -171,6 +251,14 @@ class PaidCall(ReserveBlock):
             block._lent[name] -= amount
 
     def _share(self, account: str | None, amounts: Amounts) -> Amounts:
+        share = self._uncovered(account, amounts)
+        return self._named(share) if account is None else share
+
+    def _if_limited(self, account: str | None, amounts: Amounts) -> Amounts:
+        requests = self._uncovered(account, amounts).get(REQUESTS)
+        return {REQUESTS: requests} if requests and account is None and not self._names_requests else {}
+
+    def _uncovered(self, account: str | None, amounts: Amounts) -> Amounts:
         share = dict(amounts)
         for block, name, amount in self._credits:
             if name in share and account in block._accounts:
@@ -180,6 +268,8 @@ class PaidCall(ReserveBlock):
     async def _charge(self, cost: Amounts) -> None:
         self._credits = self._spread(cost if self.reservation_id else {}, ReserveBlock._include)
         for block in {block: None for block, _, _ in self._credits}:
+            if isinstance(block, PaidCall):
+                block._names_requests |= self._names_requests
             await block._record_inner()
         try:
             await super()._charge(cost)
@@ -202,6 +292,37 @@ def beside_paid_calls() -> Generator[None, None, None]:
 def has_counted(runtime: Runtime, answer_id: str) -> bool:
     """Return whether ``PaidCall.count_once`` has seen an answer in this execution."""
     return bool(_counted(runtime, answer_id)[1])
+
+
+def _without_requests(amounts: Amounts) -> Amounts:
+    return {name: amount for name, amount in amounts.items() if name != REQUESTS}
+
+
+def _has_used_only_requests(block: ReserveBlock) -> bool:
+    """Return whether the paid calls in a block have used up its requests, and have cost nothing else."""
+    # What a paid call has spent is only its reservation until it ends.
+    has_own_cost = block._spent and (block._has_results or not isinstance(block, PaidCall))
+    return bool(
+        0 < block._amounts.get(REQUESTS, 0) <= block._inner.get(REQUESTS, 0)
+        and block.is_open
+        and block.reservation_id
+        and block._begun
+        and not (has_own_cost or +block._lent or any(_without_requests(block._inner).values()))
+    )
+
+
+async def _must_reserve_again(block: ReserveBlock) -> bool:
+    """Return whether a block holds only used requests in a budget that limits them."""
+    if not _has_used_only_requests(block) or block._runtime.claim.rollback is not None:
+        return False
+    for budget_id in filter(None, block._accounts):
+        try:
+            status = await block._runtime.leased.execute(GetBudgetStatusArgs(budget_id=budget_id))
+        except errors.BudgetNotFound:
+            return True  # The limits of another namespace's budget cannot be read.
+        if status.hard_limits.get(REQUESTS):
+            return True
+    return False
 
 
 def _counted(runtime: Runtime, answer_id: str) -> tuple[JournalKey, list[Amounts]]:
