@@ -60,7 +60,14 @@ def causes_of(facts: Facts) -> list[WaitingCause]:
 
 def needs_operator(cause: Explanation) -> bool:
     """Return whether a lane's cause is unlikely to end by itself."""
+    if is_paced(cause):
+        return False
     return cause.code in (*NEEDS_OPERATOR, WaitingReason.LEASE_LAPSED) or "slot_holders" in cause.details
+
+
+def is_paced(explanation: Explanation) -> bool:
+    """Return whether a run waits for a budget with ``per``, which is that budget's normal work."""
+    return explanation.code == WaitingReason.BUDGET_EXHAUSTED and "per_ms" in explanation.details
 
 
 def has_waited_long(execution: Execution, now: int) -> bool:
@@ -69,11 +76,11 @@ def has_waited_long(execution: Execution, now: int) -> bool:
 
 
 def awaited_budget(execution: Execution) -> str:
-    """Return the id of the budget that blocks an execution, or an empty string."""
+    """Return the id of the budget that an execution waits for, or an empty string."""
     for blocker in execution.blockers:
-        if blocker.kind is BlockerKind.BUDGET:
-            return blocker.waits_for or next((wait.budget_id for wait in execution.awaited_headroom), "")
-    return ""
+        if blocker.kind is BlockerKind.BUDGET and blocker.waits_for:
+            return blocker.waits_for
+    return next((wait.budget_id for wait in execution.awaited_headroom), "")
 
 
 def likeness(execution: Execution) -> object:

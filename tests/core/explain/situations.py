@@ -3,6 +3,8 @@
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.contracts.branches import HeadroomWait
+from flowfabric.contracts.budgets import EnforcementMode
 from flowfabric.contracts.conditions import (
     ByName,
     Composite,
@@ -85,6 +87,23 @@ def blocked(kind, detail="", after=None, *, blocker=None, **fields):
         blockers=(records.Blocker(kind=kind, detail=detail, until_ms=after and NOW + after, **more),),
         **fields,
     )
+
+
+def budget(used=10, *, expiring=((20, 4), (40, 6)), per=MINUTE, **fields):
+    """Return a budget of ten requests, and its usage. ``expiring`` has pairs of seconds and requests."""
+    settings = records.Settings(declared={records.PER: per})
+    limits = {"hard_limits": {"requests": 10}, "enforcement_mode": EnforcementMode.STRICT}
+    parts = tuple((NOW + after * SECOND, {"requests": amount}) for after, amount in expiring if per)
+    return (
+        record(records.Budget, budget_id="id", name="llm", settings=settings, **limits, **fields),
+        record(records.BudgetUsage, usage={"requests": used}, expiring=parts),
+    )
+
+
+def wanting(requests, *arguments, **fields):
+    waits = (HeadroomWait(budget_id="id", dimension="requests", amount=requests),)
+    detail = f"budget llm has no room for {requests} more requests"
+    return blocked(BlockerKind.BUDGET, detail, awaited_headroom=waits, budget=budget(*arguments, **fields))
 
 
 def asleep(after=3 * DAY, **fields):
@@ -293,6 +312,16 @@ SITUATIONS = {
     "a budget": blocked(
         BlockerKind.BUDGET, "budget llm: the hard limit of tokens is reached", blocker={"waits_for": "id"}
     ),
+    "a budget without resets": wanting(1, per=0),
+    "a budget with resets": wanting(1, per=0, next_reset_at=NOW + 3 * HOUR),
+    "a budget with per": wanting(4),
+    "a budget with per, for a large call": wanting(5),
+    "a budget with per and long calls": wanting(1, expiring=()),
+    "a budget with per and room": wanting(1, 9),
+    "a budget on hold": wanting(1, held_until=NOW + 30 * SECOND),
+    "a full budget on hold": wanting(5, held_until=NOW + 30 * SECOND),
+    "a budget after its hold": wanting(1, held_until=NOW - SECOND),
+    "a budget beside children": blocked(BlockerKind.CHILDREN, budget=budget()),
     "a budget, by hand": blocked(BlockerKind.BUDGET),
     "a quota": blocked(BlockerKind.QUOTA, "quota policy mail: 4 are running", blocker={"waits_for": "id"}),
     **{

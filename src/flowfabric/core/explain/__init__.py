@@ -17,6 +17,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.awaited_runs import awaited_ends
 from flowfabric.core.explain.blockers import explain_blocked
+from flowfabric.core.explain.budgets import with_awaited_budget
 from flowfabric.core.explain.commands import forced_cancel_command, worker_command
 from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 def explain(facts: Facts) -> Explanation:
     """Return the primary reason for an execution's current state."""
     execution = facts.execution
-    reason = _with_position(_primary_reason(facts), facts)
+    reason = _with_position(with_awaited_budget(_primary_reason(facts), facts), facts)
     if facts.lost_wait:
         sentence = f"Its wait for a {facts.lost_wait} should have ended, but the wake-up was lost."
         reason = replace(

@@ -10,7 +10,8 @@ from flowfabric.contracts.blocking import DEFAULT_PAUSE_REASON
 from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.contracts.tenants import TENANT_TAG
-from flowfabric.core.explain.commands import api_request, shell_command, worker_command
+from flowfabric.core.explain.budgets import explain_budget
+from flowfabric.core.explain.commands import api_request, worker_command
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import Facts, Reason, counted, ending
 from flowfabric.core.explain.held_back import explain_held_back, with_hold_back
@@ -73,13 +74,7 @@ def explain_blocker(facts: Facts, blocker: Blocker) -> Reason:
         case BlockerKind.TIME:
             reason = _by_time(facts, blocker)
         case BlockerKind.BUDGET:
-            aside = f" ({blocker.detail})" if blocker.detail else ""
-            is_manual = not (blocker.waits_for or execution.awaited_headroom)
-            advice = UNBLOCK_IT if is_manual else "Raise or reset the budget, or cancel the run."
-            sentence = f"Waiting for room in a budget{aside}."
-            reset = shell_command(execution.namespace, "budget", "reset", facts.budget_name)
-            command = reset if facts.budget_name else ""
-            reason = Reason(WaitingReason.BUDGET_EXHAUSTED, sentence, advice, command=command)
+            reason = _by_budget(facts, blocker)
         case BlockerKind.QUOTA:
             reason = _by_quota(facts, blocker)
         case BlockerKind.ROUTE:
@@ -130,6 +125,12 @@ def _by_time(facts: Facts, blocker: Blocker) -> Reason:
     )
     advice = ("Wait, run it now, or cancel the run." if cause else _WAIT) if is_ahead else _RUN_A_PROCESS
     return Reason(WaitingReason.NOT_DUE, sentence, advice, {"until_ms": until}, names)
+
+
+def _by_budget(facts: Facts, blocker: Blocker) -> Reason:
+    reason = explain_budget(facts, blocker)
+    is_manual = not (blocker.waits_for or facts.execution.awaited_headroom)
+    return replace(reason, advice=UNBLOCK_IT) if is_manual else reason
 
 
 def _by_quota(facts: Facts, blocker: Blocker) -> Reason:

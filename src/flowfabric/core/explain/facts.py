@@ -13,6 +13,8 @@ from flowfabric.core.instants import relative_words
 from flowfabric.core.journal.left_steps import LeftStep
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.records import (
+    Budget,
+    BudgetUsage,
     ChildGroup,
     CompensatingChildren,
     Execution,
@@ -109,8 +111,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None
     """The limits and usage of the execution's quota key, if it is waiting for that quota."""
-    budget_name: str = ""
-    """The name of the budget that the execution waits for, or its id if it has no name."""
+    budget: tuple[Budget, BudgetUsage] | None = None
+    """The budget that the execution waits for, and its usage."""
     lock: Lock | None = None
     deadlock: tuple[str, ...] = ()
     """The ids of the executions through which this execution waits for itself."""

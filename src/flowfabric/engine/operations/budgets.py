@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -26,8 +27,9 @@ from flowfabric.core.records import (
     key_for,
     share_keys,
 )
-from flowfabric.core.rules.budgets.manage import shown_times
+from flowfabric.core.rules.budgets.manage import applies_to, shown_times
 from flowfabric.core.rules.shared.shares import with_shares
+from flowfabric.core.waiting_causes import awaited_budget
 from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes
 from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
 from flowfabric.engine.operations.registry import operation
@@ -35,6 +37,7 @@ from flowfabric.engine.shares import add_shares
 from flowfabric.stores.scan import rows_of
 
 if TYPE_CHECKING:
+    from flowfabric.core.records import Execution
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -87,7 +90,7 @@ async def _count_waiting(engine: Context, budget: Budget) -> int:
 
 @operation(ListTopSpendersArgs)
 async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
-    """Return the largest spenders of a budget in its current period."""
+    """Return the largest spenders of a budget since its last reset, including expired amounts."""
     budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
     used = usage.usage if usage else {}
     dimension = args.dimension or max(
@@ -106,6 +109,16 @@ async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope
         for ledger in ledgers
     )
     return TopSpenders(dimension=dimension, spenders=tuple(spenders))
+
+
+async def load_awaited_budget(engine: Context, execution: Execution) -> tuple[Budget, BudgetUsage] | None:
+    """Load the budget that an execution waits for and its usage, or return None if there is none."""
+    if budget_id := awaited_budget(execution):
+        with suppress(errors.BudgetNotFound):
+            budget, usage = await require_budget(engine, budget_id, None)
+            if usage is not None and applies_to(budget, execution):
+                return budget, usage
+    return None
 
 
 async def require_budget(

@@ -22,7 +22,6 @@ from flowfabric.core.indexes import index_scope
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps, with_lost_steps
 from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
 from flowfabric.core.records import (
-    Budget,
     ChildGroup,
     CompensatingChildren,
     Execution,
@@ -33,7 +32,6 @@ from flowfabric.core.records import (
     Lock,
     Suspension,
     Waitpoint,
-    budget_identity,
     flow_identity,
     journal_identity,
     kind_identity,
@@ -45,7 +43,7 @@ from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-from flowfabric.core.waiting_causes import awaited_budget
+from flowfabric.engine.operations.budgets import load_awaited_budget
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.locks import find_deadlock
 from flowfabric.engine.operations.positions import competing_queues, position_of
@@ -115,7 +113,7 @@ async def explain_execution(
         if waits_for_children
         else None,
         quota=await _quota_of_key(engine, execution),
-        budget_name=await budget_name_of(engine, execution),
+        budget=await load_awaited_budget(engine, execution),
         next_try=await _next_try(engine, execution, suspension),
         left_steps=await _left_steps(engine, execution),
         lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
@@ -145,13 +143,6 @@ async def with_declared_capabilities(engine: Context, execution: Execution) -> E
     return replace(
         execution, required_capabilities=execution.required_capabilities + policy.required_capabilities
     )
-
-
-async def budget_name_of(engine: Context, execution: Execution) -> str:
-    """Return the name, or else the id, of the budget that an execution waits for, or an empty string."""
-    budget_id = awaited_budget(execution)
-    budget = await load_one(engine.store, Budget, budget_identity(budget_id)) if budget_id else None
-    return "" if budget is None else budget.name or budget_id
 
 
 async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLimits | None:

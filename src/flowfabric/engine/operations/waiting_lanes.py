@@ -21,7 +21,10 @@ from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.state import is_eligible, public_state
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.core.waiting_causes import causes_of, has_waited_long, likeness, needs_operator
-from flowfabric.engine.operations.explain import budget_name_of, with_declared_capabilities
+from flowfabric.engine.operations.budgets import load_awaited_budget
+from flowfabric.engine.operations.explain import (
+    with_declared_capabilities,
+)
 from flowfabric.engine.operations.lists import (
     Group,
     closed_lanes,
@@ -105,8 +108,8 @@ async def _explain_lane(
     states = set[PublicState]()
     for example in examples:
         execution = under_lane(await with_declared_capabilities(engine, example), lane)
-        budget_name = await budget_name_of(engine, execution)
-        facts = Facts(execution=execution, now=now, lane=lane, workers=workers, budget_name=budget_name)
+        budget = await load_awaited_budget(engine, execution)
+        facts = Facts(execution=execution, now=now, lane=lane, workers=workers, budget=budget)
         capable, kind = capable_workers(facts), execution.execution_kind
         is_slow = has_waited_long(execution, now) or all(worker.stuck_slots for worker in capable)
         if is_eligible(execution) and is_slow and len(workers) < WORKERS_MAX:

@@ -31,7 +31,7 @@ from flowfabric.core.awaited_runs import AwaitedEnd, awaited_ends
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.payloads.celery_messages import ID_TAG, shown_notes, task_call
 from flowfabric.core.previews import input_preview
-from flowfabric.core.waiting_causes import NEEDS_OPERATOR
+from flowfabric.core.waiting_causes import NEEDS_OPERATOR, is_paced
 from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.history import read_logs
 from flowfabric.server.ui.inbox import form_of
@@ -103,7 +103,7 @@ async def execution(request: PageRequest) -> Context:
         "is_over": is_over,
         "explanation": explanation,
         "position_max": POSITION_MAX,
-        "needs_operator": explanation.code in NEEDS_OPERATOR,
+        "needs_operator": explanation.code in NEEDS_OPERATOR and not is_paced(explanation),
         "can_debug": ID_TAG not in snapshot.tags,  # A Celery task keeps no journal to follow.
         "shown": await shown_states(request, [run]),
         "has_unfit_input": has_unfit_input(explanation),
