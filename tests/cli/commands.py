@@ -42,6 +42,7 @@ ARGUMENTS = {
     "approvals revoke": "{run} approval ana",
     "signal": "{run} paid",
     **dict.fromkeys(("link", "ask", "note"), "{run} paid"),
+    "budget hold": "llm --for 30s",
     "budget limit": "llm --hard tokens=5",
     "quota limit": "mail --requests 5",
     "flow submit": "flow.json",

@@ -106,3 +106,52 @@ async def test_limits_are_overridden_and_the_overrides_removed(client: httpx.Asy
         assert (shown["setting"], shown["value"], shown["reason"]) == (setting, 7, "fair")
         answer = await client.post(f"{path}/remove-overrides", json={"settings": [setting]}, headers=DEMO)
         assert answer.json()["removed"] == [shown]
+
+
+async def test_a_budget_with_per_is_created_held_and_read(client: httpx.AsyncClient) -> None:
+    budget_id = new_uuid4()
+    await client.post("/v1/budgets", json={**BUDGET, "budget_id": budget_id, "per_ms": 60_000}, headers=DEMO)
+    held = await client.post(f"/v1/budgets/{budget_id}/hold", json={"duration_ms": 30_000}, headers=DEMO)
+    status = (await client.get(f"/v1/budgets/{budget_id}", headers=DEMO)).json()
+    assert (status["per_ms"], status["next_reset_at"]) == (60_000, None)
+    assert status["held_until"] == str(held.json()["held_until"])
+    [listed] = (await client.get("/v1/view/budgets", headers=DEMO)).json()["budgets"]
+    assert (listed["per_ms"], listed["held_until"]) == (60_000, held.json()["held_until"])
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"per_ms": 999},
+        {"per_ms": -1},
+        {"per_ms": "1m"},
+        {"reset_interval_ms": 1_000},
+        {"on_hard_limit": "cancel"},
+    ],
+)
+async def test_a_bad_window_is_refused_and_creates_nothing(client: httpx.AsyncClient, fields: dict) -> None:
+    body = {**BUDGET, "budget_id": new_uuid4(), "per_ms": 60_000, **fields}
+    answer = await client.post("/v1/budgets", json=body, headers=DEMO)
+    assert answer.status_code in (400, 422)
+    assert "per" in answer.text
+    assert (await client.get(f"/v1/budgets/{body['budget_id']}", headers=DEMO)).status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("per_ms", "body", "message"),
+    [
+        (0, {"duration_ms": 1_000}, "a budget with per"),
+        (1_000, {}, "duration_ms"),
+        (1_000, {"duration_ms": -1}, "duration_ms"),
+        (1_000, {"duration_ms": 1_000, "seconds": 5}, "seconds"),
+    ],
+)
+async def test_a_bad_hold_is_refused_and_holds_nothing(
+    client: httpx.AsyncClient, per_ms: int, body: dict, message: str
+) -> None:
+    budget_id = new_uuid4()
+    await client.post("/v1/budgets", json={**BUDGET, "budget_id": budget_id, "per_ms": per_ms}, headers=DEMO)
+    answer = await client.post(f"/v1/budgets/{budget_id}/hold", json=body, headers=DEMO)
+    assert answer.status_code == 400
+    assert message in answer.text
+    assert "held_until" not in (await client.get(f"/v1/budgets/{budget_id}", headers=DEMO)).json()

@@ -617,6 +617,7 @@ class TestBudgets:
             "on_hard_limit": "deny",
             "on_soft_limit": "warn",
             "closed_at": None,
+            "per_ms": 0,
         }
         said(await client.get(f"/v1/budgets/{BUDGET}", headers=DEMO), 200, status)
 

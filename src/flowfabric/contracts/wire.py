@@ -85,7 +85,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     AppendFrameArgs: ("writes",),
     UpdateProgressArgs: ("writes",),
     CreatePendingWaitpointArgs: ("writes",),
-    BudgetStatus: ("reserved", "overrides"),
+    BudgetStatus: ("reserved", "overrides", "held_until"),
     ResumePolicy: ("resume_delay_ms",),
     Count: ("matcher",),
     FreshWaitpoint: ("prompt",),
@@ -100,7 +100,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
 }
 # Integer fields that are serialised as strings of digits.
 DIGITS: dict[_Struct, tuple[str, ...]] = {
-    BudgetStatus: ("last_breach_at", "next_reset_at", "created_at", "closed_at"),
+    BudgetStatus: ("last_breach_at", "next_reset_at", "created_at", "closed_at", "held_until"),
     ExecutionInfo: ("created_at", "started_at", "completed_at"),
     ExecutionSummary: ("created_at",),
     LeaseWasRevoked: ("lease_epoch",),

@@ -13,6 +13,7 @@ from flowfabric.cli.output import (
     field_lines,
     iso_times,
     print_each,
+    print_note,
     print_result,
     shown_age,
     table,
@@ -21,7 +22,8 @@ from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.unknown_names import dimensions_of, warn_of_unknown
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.client.budgets import Budget, Quota, budget_creation, quota_creation
-from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
+from flowfabric.contracts.budgets import BudgetCreated, HoldBudgetArgs, ResetBudgetArgs
+from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.contracts.quotas import (
     ListQuotaKeysArgs,
     ListQuotaPoliciesArgs,
@@ -30,7 +32,7 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.contracts.wire import to_wire
-from flowfabric.core.instants import shown_time
+from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import BudgetNotFound, QuotaPolicyNotFound
 
 if TYPE_CHECKING:
@@ -51,6 +53,7 @@ def manage_budget(arguments: Namespace) -> int:
         "show": _show,
         "limit": _limit,
         "reset": _reset,
+        "hold": _hold,
         "list": _list,
         "top": _top,
         "remove-overrides": partial(_remove_overrides, Budget),
@@ -74,6 +77,7 @@ async def _create(arguments: Namespace) -> int:
         on_hard_limit=arguments.on_hard_limit,
         enforcement_mode="advisory" if arguments.advisory else "strict",
         reset_interval_ms=arguments.reset_every or 0,
+        per_ms=arguments.per or 0,
     )
     outcome = await execute(arguments, creation, create=True)
     done = "was created" if isinstance(outcome, BudgetCreated) else "already exists"
@@ -84,17 +88,27 @@ async def _show(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         status = await Budget(engine, arguments.namespace, arguments.name).status()
         closed = shown_age(status.closed_at, await engine.now())
+    headroom = f"none since {closed}" if closed else "yes"
+    times = [("next reset", shown_time(status.next_reset_at) or "none")]
+    if status.per_ms:
+        is_full = any(0 < limit <= status.usage.get(name, 0) for name, limit in status.hard_limits.items())
+        headroom = "none for now" if is_full or status.held_until else "yes"
+        times = [("per", _window(status)), ("held until", shown_time(status.held_until) or "not on hold")]
     fields = [
         ("name", status.name or status.budget_id),
         ("id", status.budget_id),
         ("enforcement", f"{status.enforcement_mode}, {status.on_hard_limit} at a hard limit"),
-        ("headroom", f"none since {closed}" if closed else "yes"),
+        ("headroom", headroom),
         ("breaches", f"{status.breach_count} hard, {status.soft_breach_count} soft"),
-        ("next reset", shown_time(status.next_reset_at) or "none"),
+        *times,
         *override_fields(status.overrides),
     ]
     dimensions = table(DIMENSION_HEADERS, _dimension_rows(status), flexible=0)
     return print_result(arguments, status, *field_lines(fields), *dimensions)
+
+
+def _window(status: BudgetStatus | BudgetSummary) -> str:
+    return shown_duration(status.per_ms, 5) if status.per_ms else "-"
 
 
 def _dimension_rows(status: BudgetStatus | BudgetSummary) -> list[list[str]]:
@@ -112,11 +126,14 @@ async def _list(arguments: Namespace) -> int:
             budget async for page in pages(engine, ListBudgetsArgs(), "after") for budget in page.budgets
         ]
     budgets.sort(key=lambda budget: budget.name)
-    documents = [asdict(budget) | iso_times(budget, "closed_at", "next_reset_at") for budget in budgets]
+    times = "closed_at", "next_reset_at", "held_until"
+    documents = [asdict(budget) | iso_times(budget, *times) for budget in budgets]
+    windows = ["PER", "HELD UNTIL"] if any(budget.per_ms for budget in budgets) else []
     rows = [
         [
             budget.name or budget.budget_id,
             *row,
+            *([_window(budget), shown_time(budget.held_until) or "-"] if windows else []),
             str(budget.waiting),
             overridden_settings(
                 [override for override in budget.overrides if override.setting.partition(".")[2] == row[0]]
@@ -125,15 +142,18 @@ async def _list(arguments: Namespace) -> int:
         for budget in budgets
         for row in _dimension_rows(budget) or [["-"] * len(DIMENSION_HEADERS)]
     ]
-    lines = table(["BUDGET", *DIMENSION_HEADERS, "WAITING", "OVERRIDES"], rows, flexible=0)
+    lines = table(["BUDGET", *DIMENSION_HEADERS, *windows, "WAITING", "OVERRIDES"], rows, flexible=0)
     return print_each(arguments, documents, *lines)
 
 
 async def _top(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
+        status = await budget.status()
+        if status.per_ms:
+            print_note("these are totals since the budget was created or last reset, not only the window's")
         if arguments.dimension is not None:
-            known = dimensions_of(await budget.status())
+            known = dimensions_of(status)
             warn_of_unknown([arguments.dimension], known, f"{arguments.name} has no usage in the dimension")
         top = await engine.execute(
             ListTopSpendersArgs(
@@ -171,6 +191,19 @@ async def _reset(arguments: Namespace) -> int:
         budget = Budget(engine, arguments.namespace, arguments.name)
         outcome = await engine.execute(ResetBudgetArgs(budget_id=budget.budget_id))
     return print_result(arguments, outcome, f"reset the usage of {arguments.name}")
+
+
+async def _hold(arguments: Namespace) -> int:
+    if arguments.duration is None:
+        raise UsageError("the length of the hold is missing. Usage: flowfabric budget hold NAME --for 30s")
+    async with open_engine(arguments) as engine:
+        budget_id = Budget(engine, arguments.namespace, arguments.name).budget_id
+        hold = HoldBudgetArgs(budget_id=budget_id, duration_ms=arguments.duration, reason=arguments.reason)
+        outcome = await engine.execute(hold)
+    if arguments.duration > BUDGET_HOLD_MS_MAX:
+        print_note("warning: a hold lasts at most 5m; to stop runs for longer, pause their lane")
+    until = shown_time(outcome.held_until)
+    return print_result(arguments, outcome, f"{arguments.name} grants no reservation before {until}")
 
 
 def manage_quota(arguments: Namespace) -> int:

@@ -11,17 +11,19 @@ from flowfabric.client.budgets import limits_change
 from flowfabric.contracts.budgets import (
     AmountByDimension,
     BudgetCreated,
+    BudgetHeld,
     BudgetLimitsChanged,
     BudgetReset,
     BudgetStatus,
     CreateBudgetArgs,
     GetBudgetStatusArgs,
+    HoldBudgetArgs,
     RemoveBudgetOverridesArgs,
     ReportUsageAdminArgs,
     ReportUsageResult,
     ResetBudgetArgs,
 )
-from flowfabric.contracts.ids import Amount, Text
+from flowfabric.contracts.ids import Amount, DurationMs, Text
 from flowfabric.contracts.overrides import OverridesRemoved, SettingNames
 from flowfabric.contracts.quotas import (
     ChangeQuotaLimitsArgs,
@@ -49,6 +51,13 @@ class BudgetLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
     hard: AmountByDimension = {}
     soft: AmountByDimension = {}
+    reason: Text = ""
+
+
+class BudgetHold(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """A hold of a budget. More than five minutes count as five minutes."""
+
+    duration_ms: DurationMs
     reason: Text = ""
 
 
@@ -98,6 +107,13 @@ async def report_usage(request: ApiRequest) -> Response:
 async def reset_budget(request: ApiRequest) -> Response:
     """Reset a budget's usage and start a new period."""
     return request.respond(await request.execute(ResetBudgetArgs(budget_id=request.path_id("budget_id"))))
+
+
+@plain_route("POST", f"{BUDGET}/hold", "hold_budget", body=BudgetHold, returns=BudgetHeld)
+async def hold_budget(request: ApiRequest) -> Response:
+    """Grant no reservation of a budget with per_ms for a time. A longer hold stays in force."""
+    budget_id, hold = request.path_id("budget_id"), await request.document(BudgetHold)
+    return request.respond(await request.execute(HoldBudgetArgs(budget_id=budget_id, **asdict(hold))))
 
 
 @plain_route(

@@ -63,6 +63,8 @@ def _details(event: HistoryEvent) -> list[str]:
     data, details = dict(event.data), []
     if event.name in _STATE_CHANGES:
         data |= {name: look(str(data[name])).word for name in ("old", "new") if name in data}
+    if event.name == "budget_held":
+        data["until"] = shown_time(int(data["until"] or 0))
     if "filter" in data:
         details += _conditions(str(data["filter"]))
     for label, old, new in (
