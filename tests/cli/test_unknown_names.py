@@ -31,6 +31,7 @@ WARNED = {
 UNMATCHED = ["--tag customer=typo", "--key typo", "--schedule typo"]
 NAMED = {
     **dict.fromkeys(("budget reset", "budget remove-overrides", "quota remove-overrides"), "typo"),
+    "budget hold": "typo --for 30s",
     **{
         f"schedule {action}": "typo"
         for action in ("remove-overrides", "pause", "resume", "trigger", "delete")
