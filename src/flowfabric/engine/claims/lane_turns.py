@@ -10,20 +10,20 @@ from __future__ import annotations
 import math
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from flowfabric import errors
 from flowfabric.core.indexes import KEY_DIGITS, TURNS, index_scope, short_digest
 from flowfabric.core.records import Payload, key_for
 from flowfabric.engine.claims.arrivals import Candidate
-from flowfabric.engine.claims.tenants import drop_stale, load_waiting
+from flowfabric.engine.claims.tenants import TurnContext, drop_stale, load_waiting
 from flowfabric.stores.base import ROWS_RESERVED_MS, SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.engine.claims.tenants import Turn
-    from flowfabric.engine.context import Context
+    from flowfabric.engine.cache import RecordCache
+    from flowfabric.engine.claims.tenants import Rounds, Turn
     from flowfabric.stores.base import Commit
 
 READ_AHEAD_MAX: Final = 128
@@ -41,11 +41,26 @@ ASIDE_FROM_ROWS: Final = 8
 """The smallest block of a tenant's rows that is skipped. Slower workers keep the order."""
 
 
-class LaneTurns:
-    """The turns that were read ahead in one lane, for the workers that serve the same queues."""
+class LaneContext(TurnContext, Protocol):
+    """The engine interface that a lane's turns use."""
 
-    def __init__(self, engine: Context, namespace: str, lane_id: str) -> None:
+    cache: RecordCache
+    rounds: Rounds
+
+
+class LaneTurns:
+    """The turns that were read ahead in one lane, for the workers that serve the same queues.
+
+    Args:
+        engine: the engine whose workers claim.
+        in_flight: the executions that the engine is claiming at any moment.
+        namespace: the lane's namespace.
+        lane_id: the lane's name.
+    """
+
+    def __init__(self, engine: LaneContext, in_flight: set[str], namespace: str, lane_id: str) -> None:
         self._engine = engine
+        self._in_flight = in_flight
         self._lane_id = lane_id
         self._line = index_scope(namespace, lane_id)
         self._is_turn_next = False
@@ -139,7 +154,7 @@ class LaneTurns:
     async def _read(self, waiting: deque[Candidate], count: int) -> bool:
         """Read ``count`` turns, and return whether stale rows were removed, which may have hidden others."""
         engine, now = self._engine, self._engine.rounds.clock()
-        in_flight = engine.planner.in_flight
+        in_flight = self._in_flight
         self._depth = self._depth if now < self._aside_until else 1
         depth = self._depth if self._is_whole_round else 1
         # Set the state first, so that the commits that are made during the read apply to it.
@@ -185,7 +200,7 @@ class LaneTurns:
 
     def _pop_turn(self, front: Candidate) -> Candidate | None:
         """Return the first candidate of the next tenant that has one behind the front."""
-        in_flight = self._engine.planner.in_flight
+        in_flight = self._in_flight
         for _ in range(len(self._tenants)):
             first, own = tenant = self._tenants.popleft()
             self._engine.rounds.serve(first, self)
