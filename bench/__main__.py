@@ -15,7 +15,7 @@ from importlib import import_module
 
 import msgspec
 
-from bench import fleet, peers, scale, tenant_turns
+from bench import fleet, peers, provider_limits, scale, tenant_turns
 from bench.report import Benchmark, report
 from bench.rig import StoreSetup
 from bench.rounds import add_options
@@ -42,6 +42,8 @@ NAMES = (
 )
 VALKEY_NAMES = ("memory", "client")
 """The benchmarks that need a Valkey server. They start one unless a store is chosen."""
+SHARING = {"tenant-turns": tenant_turns, "provider-limits": provider_limits}
+"""The benchmarks in which two worker processes share a PostgreSQL or Valkey server of their own."""
 
 
 def main() -> int:
@@ -65,11 +67,11 @@ def _benchmarks(arguments: argparse.Namespace) -> Iterator[Benchmark]:
             yield from ((name, partial(compare, name, store)) for store in _stores_of(name, arguments))
         elif name in fleet.SCENES:
             yield name, partial(fleet.measure, name, size=arguments.count, baseline=arguments.baseline)
+        elif name in SHARING:
+            measure = partial(SHARING[name].measure, rounds=arguments.rounds, jobs=arguments.count)
+            yield from ((name, partial(measure, store)) for store in _stores_of(name, arguments))
         else:
             yield name, partial(_measure_alone, name, arguments)
-        if name == "tenants":
-            turns = partial(tenant_turns.measure, rounds=arguments.rounds, jobs=arguments.count)
-            yield from ((name, partial(turns, store)) for store in _stores_of(name, arguments))
 
 
 def _measure_alone(name: str, arguments: argparse.Namespace) -> list[Figure]:
@@ -89,7 +91,7 @@ def _stores_of(name: str, arguments: argparse.Namespace) -> list[StoreSetup]:
         return []
     if arguments.valkey:
         return [StoreSetup("valkey", appendfsync=arguments.valkey)]
-    usual = tenant_turns.STORES if name == "tenants" else scale.COMPARISONS[name].stores
+    usual = ("postgres", "valkey") if name in SHARING else scale.COMPARISONS[name].stores
     return [StoreSetup(kind) for kind in (["postgres"] if arguments.postgres else usual)]
 
 
@@ -118,7 +120,7 @@ def _parse() -> argparse.Namespace:
         "names",
         nargs="*",
         metavar="NAME",
-        help=f"of {', '.join((*scale.COMPARISONS, *fleet.SCENES, *VALKEY_NAMES, *NAMES))}; "
+        help=f"of {', '.join((*scale.COMPARISONS, *fleet.SCENES, *SHARING, *VALKEY_NAMES, *NAMES))}; "
         "fleet for every fleet-*; all when absent",
     )
     parser.add_argument("--peers", action="store_true", help="first run the comparisons of make peers")
@@ -147,14 +149,14 @@ def _parse() -> argparse.Namespace:
     ]
     fleets = () if arguments.valkey or arguments.url else fleet.SCENES
     for name in arguments.names:
-        if name not in (*NAMES, *VALKEY_NAMES, *scale.COMPARISONS, *fleet.SCENES):
+        if name not in (*NAMES, *VALKEY_NAMES, *scale.COMPARISONS, *fleet.SCENES, *SHARING):
             parser.error(f"unknown name {name!r}")
-        if name in scale.COMPARISONS and not _stores_of(name, arguments):
+        if name in (*scale.COMPARISONS, *SHARING) and not _stores_of(name, arguments):
             parser.error(f"{name} cannot run on this store")
         if name in fleet.SCENES and not fleets:
             parser.error(f"{name} starts its own PostgreSQL server")
     on_valkey = () if arguments.postgres or arguments.url else VALKEY_NAMES
-    arguments.names = arguments.names or [*scale.COMPARISONS, *fleets, *on_valkey, *NAMES]
+    arguments.names = arguments.names or [*scale.COMPARISONS, *fleets, *SHARING, *on_valkey, *NAMES]
     return arguments
 
 

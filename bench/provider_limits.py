@@ -23,9 +23,14 @@ MEAN_TOKENS = 400
 WORKERS, SLOTS = 2, 32
 
 
-def measure(store: StoreSetup, *, runs: int | None = None, window_s: float = WINDOW_S) -> list[Figure]:
-    """Let a backlog of ten windows' worth of calls run for three windows after all have begun to wait."""
-    runs = runs or RUNS
+def measure(
+    store: StoreSetup, *, jobs: int | None, window_s: float = WINDOW_S, **_comparison: int
+) -> list[Figure]:
+    """Let a backlog of ten windows' worth of calls run for three windows after all have begun to wait.
+
+    It runs once, because its figures are counts.
+    """
+    runs = jobs or RUNS
     limits = {"requests": runs // 10, "tokens": runs // 10 * MEAN_TOKENS}
     with open_rig(MODULE, store) as rig:
         client, *workers = rig.start_processes(1 + WORKERS)

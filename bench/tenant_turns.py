@@ -7,7 +7,6 @@ from bench.rounds import Row, Variant, compare, first
 from bench.scene import Figure
 
 MODULE = "tenants.flowfabric"
-STORES = ("postgres", "valkey")
 JOBS = 5_000
 WORKERS, SLOTS = 2, 16
 RUN_S = 0.5
@@ -22,10 +21,17 @@ def measure(store: StoreSetup, *, rounds: int, jobs: int | None) -> list[Figure]
     """Run both comparisons on a store, print their tables, and return the figures that have goals."""
     jobs = jobs or JOBS
     label = f"backlog: {jobs:,}"
-    waits = compare("tenants", small_tenant, store, {label: Variant(MODULE, jobs)}, rounds=rounds, seconds=0)
+    waits = compare(
+        "tenant-turns", small_tenant, store, {label: Variant(MODULE, jobs)}, rounds=rounds, seconds=0
+    )
     variants = {f"tenants: {tenants:,}": Variant(MODULE, tenants) for tenants in (0, *COST_CEILINGS)}
     costs = compare(
-        "tenants", lambda rig, size, _: job_cost(rig, size, jobs), store, variants, rounds=rounds, seconds=0
+        "tenant-turns",
+        lambda rig, size, _: job_cost(rig, size, jobs),
+        store,
+        variants,
+        rounds=rounds,
+        seconds=0,
     )
     name = f"tenants, {store.kind}, starts before a small tenant's run"
     return [Figure(name=name, value=first(waits[label]), unit="", ceiling=STARTS_MAX)] + [

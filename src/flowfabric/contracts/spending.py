@@ -65,6 +65,8 @@ class OverLimit(Outcome, tag="OverLimit"):
     """In a budget with ``per``, the time at which a caller that still waits on its worker asks again."""
     held_until: TimestampMs | None = None
     """The end of the budget's hold, if it is on hold."""
+    per_ms: DurationMs = 0
+    """The budget's ``per``, or 0."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit

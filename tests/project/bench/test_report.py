@@ -1,6 +1,7 @@
 """One command runs every benchmark, whatever happens to the earlier ones."""
 
 import json
+from functools import partial
 
 import pytest
 
@@ -24,6 +25,8 @@ def test_all_benchmarks_run_and_the_problems_come_last(problem, monkeypatch, cap
 
     for module in (peers, scale, fleet):
         monkeypatch.setattr(module, "measure", measure)
+    for name, module in command.SHARING.items():
+        monkeypatch.setattr(module, "measure", partial(measure, name))
     monkeypatch.setattr(command, "_measure_alone", measure)
     monkeypatch.setattr("sys.argv", ["bench", "--peers", "--json", str(tmp_path / "figures")])
     assert command.main() == bool(problem)
@@ -34,6 +37,7 @@ def test_all_benchmarks_run_and_the_problems_come_last(problem, monkeypatch, cap
         *scale.COMPARISONS,
         *fleet.SCENES,
         *command.NAMES,
+        *command.SHARING,
         *command.VALKEY_NAMES,
     }
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from bench import peers, scale, tenant_turns
+from bench import peers, provider_limits, scale, tenant_turns
 from bench.rig import StoreSetup, open_rig
 from bench.scene import descendants
 
@@ -40,3 +40,10 @@ def test_the_workloads_of_tenants_do_their_work() -> None:
         assert tenant_turns.small_tenant(rig, 1_000, 0)["starts"] < 500
     with open_rig(tenant_turns.MODULE, StoreSetup("valkey")) as rig:
         assert tenant_turns.job_cost(rig, 2, 100)["CPU µs a job"] > 0
+
+
+def test_the_workload_of_a_providers_limits_does_its_work() -> None:
+    requests, tokens, share, _ = provider_limits.measure(StoreSetup("valkey"), jobs=400, window_s=1)
+    assert 0 < requests.value <= requests.ceiling
+    assert 0 < tokens.value <= tokens.ceiling
+    assert 0 < share.value <= 100

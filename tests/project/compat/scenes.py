@@ -177,9 +177,11 @@ def side_by_side(stage, release, today):
     | ``mixed`` | workers of both | workers of both |
     | ``served`` | the release, through today's server | the same |
     | ``alone_coded`` | today's code | the release, after today's code has stopped |
+    | ``sharing`` | today's code, with tenants and ``per`` | the release, both, and today's code in turn |
     """
     old, new, server = stage.start(release), stage.start(today), stage.start(today)
     call((server, "serve"))
+    share_a_provider(old, new)
     stage.servers["served"] = (stage.folder / "server").read_text()
     both = ["forward", "backward", "mixed"]
     stage.join({old: [*both, "served"], new: both})
@@ -204,4 +206,13 @@ def side_by_side(stage, release, today):
     stage.finish({old: ["alone_coded"]}, {old: ["alone_coded"]})
     call((old, "audit"))
     old.kill()
-    stage.remove_all(release, ["backward", "forward", "mixed", "served", "alone_coded"])
+    stage.remove_all(release, ["backward", "forward", "mixed", "served", "alone_coded", "sharing"])
+
+
+def share_a_provider(old, new):
+    """Tenants' runs under a quota and budgets: the release works alone, then both, then today's code."""
+    call((old, "share", "join"), (new, "share", "join"))
+    for workers in ([old], [old, new]):
+        call((new, "share", "submit"))
+        call(*((process, "share", "work") for process in workers))
+    call((new, "share", "alone"))

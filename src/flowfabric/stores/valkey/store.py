@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
+from flowfabric.core.indexes import TURNS
 from flowfabric.core.records import RECORD_TYPES, kind_of
 from flowfabric.stores.base import ERA, Conflict, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
@@ -525,8 +526,8 @@ class ValkeyStore(PackedLog):
             return self._shards.all[numbers.pop()]
         names = [frame.stream for frame in commit.appends] + [trim.stream for trim in commit.trims]
         names += [event.execution_id for event in commit.events]
-        # A row that is removed without a record is a stale turn, whose member begins with an execution's id.
-        names += [member for _, _, _, member in commit.rows_removed]
+        # A stale turn is removed without a record. Its member begins with an execution's id.
+        names += [member for index, _, _, member in commit.rows_removed if index == TURNS]
         return self._shards.of(names[0]) if names else self._shards.home
 
     async def _compare_elsewhere(self, shard: Keys, commit: Commit) -> Commit:

@@ -564,8 +564,12 @@ def exceeded(limit: OverLimit, amount: int, *, is_own: bool) -> errors.BudgetExc
     wanted = f"{amount} more {limit.dimension}" if amount else "another call"
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
     advice = "Increase the budget's limit, or wait until the budget resets."
+    if limit.per_ms:
+        advice = 'Try again later, or declare the budget with on_hard_limit="pause" to wait for room.'
+    if amount > limit.hard_limit > 0:
+        advice = "Reserve less, or increase the budget's limit."
     if limit.held_until is not None:
-        used, advice = "it is on hold", 'Try again later, or declare it with on_hard_limit="pause" to wait.'
+        used = "it is on hold"
     elif limit.held:
         advice = (
             f"Waiting might never end, because {limit.held} {limit.dimension} are held by reserve blocks "

@@ -319,6 +319,7 @@ def _refuse(
         other_amounts=tuple(WantedAmount(dimension=name, amount=wanted[name]) for name in others),
         is_nested=request.is_nested,
         retry_at=retry_at,
+        per_ms=budget.per_ms,
         held_until=None if too_large or deadlocked else held_until,
     )
 
