@@ -160,11 +160,36 @@ def test_the_chat_without_a_key_streams_a_turn_and_remembers_it(store, start):
         assert browser.get("/chats/a").json()["lines"] == ["hello", "".join(tokens)]
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
+@pytest.mark.parametrize("store", STORES)
+def test_the_tenants_documents_are_reviewed_and_the_provider_refuses_nothing(
+    store, start, capfd, monkeypatch
+):
+    process = start("tenants/demo.py", store, DOCUMENTS="30", MINUTE_S="1")
+    printed, _ = process.communicate(timeout=100)
+    logged = capfd.readouterr().err
+    assert process.returncode == 0, logged
+    assert {code for code in Code if f"[{code}]" in logged} <= {Code.STORAGE_UNSAFE}, logged
+    assert re.findall(r"Published for (\w+)", printed) == ["bakery"] * 3 + ["clinic"] * 3
+    assert "It refused 0 requests\nCancelled 30 unfinished runs\n" in printed
+
+    monkeypatch.setenv("OPENAI_BASE_URL", re.search(r"http://\S+", printed)[0])
+    monkeypatch.setenv("OPENAI_API_KEY", "made-up")
+    debug_all(start, "tenants/demo.py", store)
+
+
 def test_every_example_is_listed_and_run():
     programs = {
         path.relative_to(EXAMPLES).as_posix()
         for path in (*EXAMPLES.glob("*.py"), *EXAMPLES.glob("*/demo.py"))
     }
-    assert programs == {*PRINTS, "chat/demo.py", "progress/demo.py", "document_review/demo.py"}
+    assert programs == {
+        *PRINTS,
+        "chat/demo.py",
+        "progress/demo.py",
+        "tenants/demo.py",
+        "document_review/demo.py",
+    }
     listing = (EXAMPLES / "README.md").read_text(encoding="utf-8")
     assert [program for program in PRINTS if f"({program})" not in listing] == []
