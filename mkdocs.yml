@@ -68,6 +68,7 @@ nav:
       - limits.md
       - quotas.md
       - lanes.md
+      - tenants.md
       - overrides.md
   - Integrations:
       - django.md
