@@ -1,13 +1,13 @@
 """One tenant uploads 5,000 documents and two others three each, which do not wait for the 5,000.
 
-The provider's minute lasts five seconds here. Set MINUTE_S=60 for a real one, or DOCUMENTS for fewer uploads.
+The provider's minute lasts four seconds here. Set MINUTE_S=60 for a real one, or DOCUMENTS for fewer uploads.
 """
 
 import asyncio
 import os
 import threading
 
-os.environ.setdefault("MINUTE_S", "5")
+os.environ.setdefault("MINUTE_S", "4")
 
 import httpx
 from provider import Provider
