@@ -160,7 +160,7 @@ class ListQuotaPoliciesArgs(Command[QuotaPoliciesPage]):
 
 
 class QuotaKeyUsage(Value):
-    """The usage of a quota policy by one quota key, such as a tenant id."""
+    """The usage of a quota policy by one quota key, such as a customer's id."""
 
     key: str
     active: Amount

@@ -8,6 +8,7 @@ bugs in rules and data lost by a store.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -811,8 +812,8 @@ def check_budget(
                     f"{total[name]}"
                 ),
             )
-    if budget.per_ms and budget.next_reset_at is None and Counter(usage.usage) - Counter(usage.reserved):
-        yield "hard_limit", f"the usage of {usage.usage} is not due to expire, although the budget has per"
+    if budget.per_ms and usage.expiring and (budget.next_reset_at or math.inf) > usage.expiring[0][0]:
+        yield "hard_limit", f"the amounts {usage.expiring[0][1]} are not due to be removed when they expire"
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted and budget.closed_at is None:
         yield "hard_limit", f"the limit on {exhausted} has been reached, but the budget is still open"

@@ -162,7 +162,7 @@ def schema_changes(path, old, new, *, is_request=True):
 
 def is_kept(keyword, value, new):
     """Return whether a schema's keyword needs no comparison, because it is prose or allows more now."""
-    if keyword in {"maximum", "maxLength", "maxItems", "exclusiveMaximum"}:
+    if keyword in {"maximum", "maxLength", "maxItems", "maxProperties", "exclusiveMaximum"}:
         return new.get(keyword, value) >= value
     if keyword in {"minimum", "minLength", "minItems", "exclusiveMinimum"}:
         return new.get(keyword, value) <= value

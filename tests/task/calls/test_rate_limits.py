@@ -13,6 +13,8 @@ from flowfabric.client.budgets import budget_creation
 from flowfabric.contracts.budgets import DeclareBudgetArgs
 from flowfabric.contracts.events import FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.spending import ListBudgetsArgs
+from flowfabric.engine.duties.table import DUTIES
+from flowfabric.engine.notifications.notifier import NEAR_MS
 from flowfabric.testing import simulate
 
 ff = FlowFabric("memory://")
@@ -354,6 +356,11 @@ async def test_the_request_of_a_block_that_raises_counts_unless_it_is_settled(si
     budget = await ff.create_budget("model", hard={"requests": 5, "tokens": 100})
     await (await ff.submit(raising, settled)).result()
     assert (await budget.status()).usage == usage
+
+
+@pytest.mark.parametrize("name", ["budget_reset", "unblock"])
+def test_a_duty_sees_every_expiry_and_end_of_a_hold_before_it_is_due(name):
+    assert next(duty for duty in DUTIES if duty.name == name).interval_ms <= NEAR_MS
 
 
 # Holds

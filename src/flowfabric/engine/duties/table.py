@@ -166,7 +166,8 @@ _ALWAYS: Final = (
     Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, wake_all),
     Duty("wait_repair", "", 60_000, whole=repair_waits, is_recheck=True),
     Duty("flow_cancellation", indexes.DUE_MEMBER_CANCEL, 15_000, cancel_member),
-    Duty("budget_reset", indexes.DUE_BUDGET_RESET, 15_000, _each(commands.RollBudgetArgs)),
+    # A new entry prompts a sweep only if it is due within `NEAR_MS`, so a longer interval would miss others.
+    Duty("budget_reset", indexes.DUE_BUDGET_RESET, 5_000, _each(commands.RollBudgetArgs)),
     Duty("reserved_usage", indexes.DUE_RESERVED_USAGE, 15_000, _each(commands.LapseReservationsArgs)),
     Duty("ledger_pruner", indexes.DUE_LEDGER, 15_000, _each(commands.PruneLedgersArgs)),
     Duty(

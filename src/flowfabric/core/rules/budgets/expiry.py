@@ -23,6 +23,7 @@ from flowfabric.core.rules.budgets.manage import (
     get_budget,
     get_usage,
     log_budget_action,
+    next_reset_at,
     open_or_close,
     schedule_wake,
 )
@@ -54,7 +55,7 @@ def _expire(work: Work, budget: Budget) -> None:
     date_settled_usage(work, budget, usage)
     expired = sum((Counter(amounts) for at, amounts in usage.expiring if at <= work.now), Counter[str]())
     usage.expiring = tuple(part for part in usage.expiring if part[0] > work.now)
-    budget.next_reset_at = usage.expiring[0][0] if usage.expiring else None
+    budget.next_reset_at = usage.expiring[0][0] if usage.expiring else next_reset_at(budget, work.now)
     if expired:
         usage.usage = added(usage.usage, negated(expired))
         usage.revision += 1

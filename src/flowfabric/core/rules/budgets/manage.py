@@ -240,7 +240,7 @@ def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     spent = get_usage(work, budget).usage
     begin_period(work, budget)
     log_budget_action(work, budget, "budget_reset", old=format_amounts(spent), period=budget.period)
-    return BudgetReset(next_reset_at=budget.next_reset_at or 0)
+    return BudgetReset(next_reset_at=shown_times(budget, work.now)["next_reset_at"] or 0)
 
 
 def log_budget_action(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
@@ -264,10 +264,11 @@ def begin_period(work: Work, budget: Budget) -> None:
 def next_reset_at(budget: Budget, now: int) -> int | None:
     """Return the time of the budget's next reset, or None if it is never reset.
 
-    Reset times are computed from the budget's creation time, so they never drift.
+    Reset times are computed from the budget's creation time, so they never drift. A budget with ``per`` is
+    due at these times too, so that it is still reset if only processes of 0.2.0 are left.
     """
     interval_ms = budget.reset_interval_ms
-    if not interval_ms or budget.per_ms:
+    if not interval_ms:
         return None
     periods = (now - budget.created_at) // interval_ms + 1
     return min(budget.created_at + periods * interval_ms, SAFE_INTEGER_MAX)

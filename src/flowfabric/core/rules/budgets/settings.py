@@ -271,6 +271,7 @@ def _store(work: Work, budget: Budget, settings: Settings) -> None:
     budget.on_hard_limit = OnHardLimit(str(values["on_hard_limit"]))
     budget.on_soft_limit = OnSoftLimit(str(values["on_soft_limit"]))
     budget.reset_interval_ms = int(values["reset_interval_ms"])
-    # Do not skip a reset that is already due. With `per`, the time is that of the next expiry.
-    if not budget.per_ms and (budget.next_reset_at is None or budget.next_reset_at > work.now):
-        budget.next_reset_at = next_reset_at(budget, work.now)
+    # Do not skip a reset that is already due, or put off an expiry.
+    earlier, reset_at = budget.next_reset_at, next_reset_at(budget, work.now)
+    if earlier is None or (earlier > work.now and not (budget.per_ms and earlier < (reset_at or 0))):
+        budget.next_reset_at = reset_at
