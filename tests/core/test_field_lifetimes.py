@@ -39,7 +39,6 @@ BY_NAME = {
     "awaited_values": (AwaitedValue(execution_id=OTHER_ID),),
     "background_failures": (("'mail'", "OSError"),),
     "blockers": (pause_blocker("planted"),),
-    "budget_place": (START_MS, 3),
     "cancelled_from": LifecyclePhase.SUSPENDED,
     "continuation": Continuation.RETRY,
     "deadline_at": LATER,

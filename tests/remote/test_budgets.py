@@ -36,7 +36,7 @@ async def test_a_wait_ends_although_the_server_returns_it_without_the_newer_fiel
         answer = await execute(command, **options)
         if isinstance(answer, BranchesAnswered) and answer.headroom:
             answered.append(answer)
-            older = (replace(wait, other_amounts=(), keeps_place=False) for wait in answer.headroom)
+            older = (replace(wait, other_amounts=(), calls=1) for wait in answer.headroom)
             return replace(answer, headroom=tuple(older))
         return answer
 

@@ -97,8 +97,8 @@ class HeadroomWait(Value):
     """Whether a block around the reservation holds room in the budget, so that it waits behind nobody."""
     follows_others: bool = False
     """Whether the reservation is made in other budgets before this one."""
-    keeps_place: bool = False
-    """Whether the execution has reserved nothing since it was last woken by a budget."""
+    calls: Amount = 1
+    """The number of the handler's reservations that wait for these amounts."""
 
     @property
     def amounts(self) -> dict[str, int]:

@@ -36,8 +36,6 @@ class Spending:
         """The step tries that have made a paid call. None represents the code outside steps."""
         self._overdrawn: set[Try | None] = set()
         """The step tries that have reported usage beyond the limit of a budget whose policy is to pause."""
-        self.has_reserved = False
-        """Whether this handler run was granted a reservation, which ends its execution's place in a queue."""
         self.answers: dict[str, list[dict[str, int]]] = {}
         """For each answer that can be fetched several times, the successive totals that were counted."""
 

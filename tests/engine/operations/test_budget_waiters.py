@@ -5,7 +5,9 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.audit import audit
 from flowfabric.contracts.blocking import PauseExecutionArgs
+from flowfabric.contracts.lanes import LaneState
 from flowfabric.testing import simulate
+from tests.kit.conformance.lanes import set_state
 
 ff = FlowFabric("memory://")
 calls = []
@@ -146,3 +148,67 @@ async def test_a_higher_limit_wakes_a_long_backlog_at_once(sim, period):
     await budget.change_limits(hard={"tokens": 40_000})
     await sim.advance(1)
     assert (len(calls), len(starts)) == (400, 450 + 399)
+
+
+@PERIODS
+@LIMITS
+async def test_an_urgent_run_goes_first(sim, period, tokens):
+    await ff.create_budget("model", hard={"tokens": tokens}, on_hard_limit="pause", **period)
+    await submit_in_order(sim, "abcdef")
+    await submit_in_order(sim, "u", priority=100)
+    assert await minutes(sim, 2) == ["cu", "de"]
+
+
+@ff.handler(budgets=["model"])
+async def ask_twice(task: Task, name: str) -> None:
+    for _ in range(2):
+        await task.step("call", call, task, name, 100)
+
+
+@PERIODS
+async def test_a_runs_later_calls_keep_the_place_of_its_first_wait(sim, period):
+    await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    await submit_in_order(sim, "a")
+    await ff.submit(ask_twice, "t")
+    await sim.advance(1)
+    await submit_in_order(sim, "bc")
+    assert await minutes(sim, 3) == ["t", "t", "b"]
+
+
+@PERIODS
+@pytest.mark.parametrize("cause", ["paused lane", "closed budget", "paused runs"])
+async def test_runs_that_cannot_start_keep_no_room_from_others(sim, period, cause):
+    await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    own = await ff.create_budget("own", hard={"cents": 1})
+    await submit_in_order(sim, "a")
+    parked = await ff.submit_many(ask, [ask.bind("p")] * 20, budgets=["model", "own"])
+    await sim.advance(1)
+    await ff.submit(ask_elsewhere)
+    await sim.settle()
+    if cause == "paused lane":
+        await ff.engine.execute(set_state(LaneState.PAUSED, namespace=ff.namespace, lane_id="default"))
+    elif cause == "closed budget":
+        await own.report({"cents": 1})
+    else:
+        await ff.engine.execute_many([PauseExecutionArgs(execution_id=run.execution_id) for run in parked])
+    assert await minutes(sim, 1) == ["e"]
+
+
+@ff.handler(budgets=["model"], lane="other")
+async def ask_elsewhere(task: Task) -> None:
+    await task.step("call", call, task, "e", 100)
+
+
+@ff.handler(budgets=["model"])
+async def in_a_block(task: Task) -> None:
+    async with task.reserve(tokens=100):
+        await task.step("begin", lambda: None)
+        await task.sleep(30)
+        await task.step("call", call, task, "n", 100)
+
+
+async def test_a_call_inside_a_block_goes_before_earlier_waiters(sim):
+    await ff.create_budget("model", hard={"tokens": 250}, per=60)
+    await ff.submit(in_a_block)
+    await submit_in_order(sim, "abc")
+    assert await minutes(sim, 1) == ["n"]

@@ -391,3 +391,17 @@ async def test_a_batch_on_vertex_that_counts_nothing_is_warned_of(ff, outcome, c
 
     await outcome(ask)
     assert "it reports no usage, so nothing counts" in caplog.text
+
+
+async def test_blocks_that_reserve_too_few_requests_exceed_the_limit_instead_of_failing(ff, sim):
+    site = Site(lambda _: completion(30))
+    await ff.create_budget("model", hard={"requests": 2}, per=60)
+
+    @ff.handler(budgets=["model"])
+    async def chat(task: Task, number: int):
+        async with site.client(task) as http, task.reserve(requests=1, tokens=100):
+            for turn in range(2):
+                await http.post(f"http://site.test{CHAT}", json=[number, turn])
+        return number
+
+    assert [await run.result() for run in await ff.submit_many(chat, range(4))] == [0, 1, 2, 3]

@@ -194,8 +194,9 @@ async def test_a_large_call_is_not_starved_by_small_ones(sim):
     assert time_of("large") == 90
 
 
-async def test_a_cancelled_call_holds_nobody_back(sim):
-    await ff.create_budget("model", hard={"tokens": 100}, per=3_600)
+@pytest.mark.parametrize(("per", "delay"), [(60, 10), (3_600, 120)])
+async def test_a_cancelled_call_holds_nobody_back_for_long(sim, per, delay):
+    await ff.create_budget("model", hard={"tokens": 100}, per=per)
     await submit_in_order(sim, "first")
     large = await ff.submit(ask.bind("large", 100))
     await sim.advance(30)
@@ -204,7 +205,7 @@ async def test_a_cancelled_call_holds_nobody_back(sim):
     assert called() == ["first"]
     await large.cancel()
     await small.result()
-    assert clock[0]() <= 180
+    assert clock[0]() <= 31 + delay
 
 
 async def test_a_call_in_another_dimension_passes_the_waiting_ones(sim):
@@ -233,6 +234,7 @@ async def two_calls(task: Task) -> None:
     await task.step("both", both)
 
 
+@pytest.mark.slow
 async def test_a_step_that_waits_on_its_worker_is_served_before_the_backlog(sim):
     await ff.create_budget("model", hard={"requests": 1}, per=60)
     run = await ff.submit(two_calls)
@@ -279,6 +281,14 @@ async def test_a_run_with_many_calls_takes_turns_with_another_tenant(sim):
     assert len(calls) == 21
     assert most_in_a_window(lambda one: 1) == 4
     assert clock[0]() <= 310
+
+
+async def test_each_waiting_call_of_a_run_has_a_turn(sim):
+    await ff.create_budget("model", hard={"requests": 6}, per=60)
+    await ff.submit_many(ask, [ask.bind("large")] * 20, tenant="large")
+    await sim.advance(1)
+    await (await ff.submit(fan_out, 6, tenant="small")).result()
+    assert [at for name, at, _ in calls if name == "branch"] == [60] * 3 + [120] * 3
 
 
 @ff.handler(budgets=["model", "other"])

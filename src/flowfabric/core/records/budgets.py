@@ -124,6 +124,8 @@ class RoomPromise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     execution_id: str = ""
     """Empty in a budget without ``per``, which keeps one promise for all that it has woken together."""
     amounts: dict[str, int]
+    calls: int = 1
+    """The number of reservations for which ``amounts`` are kept."""
     until: int
     is_waiting: bool = False
     """Whether the execution has yet to be woken, because the amounts did not fit."""

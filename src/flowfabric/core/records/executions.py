@@ -526,10 +526,10 @@ class Execution(Record, rename=SHORT_NAMES):
 
     The next claim clears this flag.
     """
-    budget_place: tuple[int, int] | None = None
-    """The time at which the execution began to wait for a budget, and the latest lease epoch of that wait.
+    first_budget_wait_at: int | None = None
+    """The time at which the execution first waited for a budget, which orders its later waits too.
 
-    An execution that is woken, and has to wait again before it has reserved anything, keeps the time.
+    Otherwise each call of a run would wait behind the whole backlog, and all runs would end late.
     """
     hold_back: HoldBack | None = None
     """Why the execution is held back, until it is claimed, remedied or stopped.

@@ -63,7 +63,7 @@ class QuotaPolicy(Record):
     waiting: bool = False
     """Whether executions may be waiting for this quota. It is set before the first execution is blocked."""
     backlog: str = ""
-    """The lane and priority of the execution whose refusal has set ``waiting``; see ``joins_backlog``."""
+    """A digest of the queue and priority of the execution that has set ``waiting``; see ``joins_backlog``."""
     waking_at: int | None = None
     """The time at which to unblock the executions that are waiting for this quota."""
     unclaimed_since: int | None = None

@@ -52,7 +52,7 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.branches import HEADROOM, take_budget_place, wake
+from flowfabric.core.rules.branches import HEADROOM, wake
 from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled, get_usage, stored_usage
 from flowfabric.core.rules.budgets.promises import next_check_at
 from flowfabric.core.rules.executions.cancel import cancel
@@ -212,7 +212,9 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
     if quota is None or quota.namespace != execution.namespace:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
     keyed = {"quota_key": execution.quota_key} if execution.quota_key else {}
-    may_ask = not quota.waiting or (has_room(work, quota, execution) and not joins_backlog(quota, execution))
+    may_ask = not quota.waiting or (
+        has_room(work, quota, execution) and not joins_backlog(quota, execution, work.now)
+    )
     if key_quota is None or may_ask:
         raise errors.AdmissionMissing(
             quota_policy_id=quota_policy_id, execution_id=execution.execution_id, **keyed
@@ -251,7 +253,7 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
     if waits_for := refusal.details.get("budget_id"):
         label, kind, reason = "budget", BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET
         subject = key_for(Budget, budget_identity(waits_for))
-        take_budget_place(work, held, keeps=False)
+        held.first_budget_wait_at = held.first_budget_wait_at or work.now
     else:
         label, kind, reason = "quota policy", BlockerKind.QUOTA, BlockingReason.WAITING_FOR_QUOTA
         waits_for = refusal.details["quota_policy_id"]

@@ -246,7 +246,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
 def _await_headroom(work: Work, execution: Execution, headroom: tuple[HeadroomWait, ...]) -> None:
     execution.awaited_headroom = headroom
     if headroom:
-        take_budget_place(work, execution, keeps=all(wanted.keeps_place for wanted in headroom))
+        execution.first_budget_wait_at = execution.first_budget_wait_at or work.now
 
 
 def _require_flags(work: Work, args: SuspendBranchesArgs) -> None:
@@ -279,13 +279,6 @@ def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
     if group is None:
         raise errors.InvalidInput(field="group", value=first, rule="a group of children of this execution")
     return group
-
-
-def take_budget_place(work: Work, execution: Execution, *, keeps: bool) -> None:
-    """Set the time from which an execution waits for a budget. ``execution`` must be an editable copy."""
-    since, epoch = execution.budget_place or (work.now, 0)
-    is_same_wait = epoch == execution.lease_epoch or (keeps and epoch + 1 == execution.lease_epoch)
-    execution.budget_place = since if is_same_wait else work.now, execution.lease_epoch
 
 
 def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool:

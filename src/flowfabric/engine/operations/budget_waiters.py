@@ -6,9 +6,13 @@ began to wait. The rule ``offer_room`` decides which of them fit.
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.commands import (
     CancelForBudgetArgs,
     OfferRoomArgs,
@@ -22,6 +26,7 @@ from flowfabric.core.records import Budget, BudgetUsage, Execution, key_for
 from flowfabric.core.rules.budgets.promises import lacking_dimensions
 from flowfabric.engine.claims.tenants import Turn, in_turns, load_readable, verified
 from flowfabric.engine.operations.lists import Row, load_one, members
+from flowfabric.engine.operations.parked_waiters import ParkedWaiters
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.waking import ACTOR, any_failed, execute_one, unblock_waiters
 from flowfabric.engine.outages import is_locked
@@ -76,6 +81,7 @@ class _Waker:
     def __init__(self, engine: OutboxContext, budget: Budget, usage: BudgetUsage) -> None:
         self._engine, self._budget, self._usage = engine, budget, usage
         self._offered: set[str] = set()
+        self._parked = ParkedWaiters(engine.store, budget.budget_id)
         self._is_full = False
         self.results: list[Any] = []
         """The result or error of each wake-up."""
@@ -112,7 +118,7 @@ class _Waker:
         engine, budget, usage = self._engine, self._budget, self._usage
         ids = [promise.execution_id for promise in usage.promises if promise.is_waiting]
         loaded = await self._load(ids)
-        first = {one: wanted for one in ids if one in loaded and (wanted := self._wanted(loaded[one]))}
+        first = {one: calls[0] for one in ids if one in loaded and (calls := self._calls(loaded[one]))}
         absent, now = tuple(one for one in ids if one not in first), await engine.store.now()
         executions = [loaded[one] for one in first]
         if any(lacking_dimensions(budget, usage, wanted, now) for wanted in first.values()):
@@ -133,14 +139,40 @@ class _Waker:
         turns = in_turns(await engine.rounds.read(engine, self._budget.budget_id, count))[:count]
         waiting = [execution for _, execution in await verified(engine, turns)] if turns else []
         fresh = {one.execution_id: one for one in (*first, *waiting) if one.execution_id not in self._offered}
-        chosen = await self._offer(fresh.values(), absent)
+        chosen = await self._offer(
+            fresh.values(), absent, by_call=bool(self._budget.per_ms), ahead=len(first)
+        )
         for execution_id in chosen:
             engine.rounds.serve(self._turn_of(fresh[execution_id]))
         return bool(chosen) and len(chosen) == len(fresh) and not self._is_full
 
-    async def _offer(self, executions: Iterable[Execution], absent: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """Wake those of the executions that fit, and return their ids."""
-        waiters = tuple(wanted for execution in executions if (wanted := self._wanted(execution)))
+    async def _offer(
+        self,
+        executions: Iterable[Execution],
+        absent: tuple[str, ...] = (),
+        *,
+        by_call: bool = False,
+        ahead: int = 0,
+    ) -> tuple[str, ...]:
+        """Wake those of the executions that fit, and return their ids.
+
+        With ``by_call``, each call of an execution takes one of its tenant's turns. The first calls of the
+        first ``ahead`` executions stay in front.
+        """
+        first: list[RoomWanted] = []
+        by_tenant: dict[str | None, list[RoomWanted]] = {}
+        for number, execution in enumerate(executions):
+            calls = self._calls(execution)
+            if calls and await self._parked.includes(execution):
+                calls = [replace(calls[0], is_parked=True)]
+            if number < ahead or not by_call:
+                first += calls[:1]
+                calls = calls[1:] if by_call else []
+            by_tenant.setdefault(tenant_of(execution.tags), []).extend(calls)
+        lines = list(by_tenant.values())
+        # The tenant that has had its turn in front comes last in the round.
+        rounds = zip_longest(*lines[1:], *lines[:1]) if ahead else zip_longest(*lines)
+        waiters = (*first, *(call for one_round in rounds for call in one_round if call))
         if not (waiters or absent):
             return ()
         offer = OfferRoomArgs(budget_identity=self._budget.identity, waiters=waiters, absent=absent)
@@ -158,19 +190,22 @@ class _Waker:
         records = (loaded[key][1] for key in keys if key in loaded)
         return {record.execution_id: record for record in records if isinstance(record, Execution)}
 
-    def _wanted(self, execution: Execution) -> RoomWanted | None:
-        """Return what an execution waits for in this budget: of several calls, a nested or the smallest."""
-        budget_id = self._budget.budget_id
-        waits = [wait for wait in execution.awaited_headroom if wait.budget_id == budget_id]
-        if wait := max(waits, key=lambda wait: wait.is_nested, default=None):
-            return RoomWanted(
-                execution_id=execution.execution_id,
-                amounts=wait.amounts,
-                is_nested=wait.is_nested,
-                follows_others=wait.follows_others,
-            )
-        is_blocked = any(blocker.waits_for == budget_id for blocker in execution.blockers)
-        return RoomWanted(execution_id=execution.execution_id, amounts={}) if is_blocked else None
+    def _calls(self, execution: Execution) -> list[RoomWanted]:
+        """Return up to a page of an execution's calls that wait for this budget: nested, then by size."""
+        budget_id, own_id = self._budget.budget_id, execution.execution_id
+        if any(blocker.waits_for == budget_id for blocker in execution.blockers):
+            return [RoomWanted(execution_id=own_id, amounts={})]
+        calls: list[RoomWanted] = []
+        for wait in sorted(execution.awaited_headroom, key=lambda wait: not wait.is_nested):
+            if wait.budget_id == budget_id:
+                wanted = RoomWanted(
+                    execution_id=own_id,
+                    amounts=wait.amounts,
+                    is_nested=wait.is_nested,
+                    follows_others=wait.follows_others,
+                )
+                calls += [wanted] * min(max(wait.calls, 1), PAGE - len(calls))
+        return calls
 
     def _turn_of(self, execution: Execution) -> Turn:
         _, scope, order, member = budget_turn_row(execution, self._budget.budget_id)

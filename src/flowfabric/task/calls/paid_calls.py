@@ -35,6 +35,7 @@ from flowfabric.util.warning_codes import Code
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping
 
+    from flowfabric.contracts.spending import OverLimit
     from flowfabric.core.journal.roles import JournalKey
     from flowfabric.task.runtime import Runtime
 
@@ -257,6 +258,10 @@ class PaidCall(ReserveBlock):
     def _if_limited(self, account: str | None, amounts: Amounts) -> Amounts:
         requests = self._uncovered(account, amounts).get(REQUESTS)
         return {REQUESTS: requests} if requests and account is None and not self._names_requests else {}
+
+    def _overdraws(self, refused: OverLimit) -> bool:
+        # Waiting could be a deadlock. The block around has reserved too few requests, and exceeds the limit.
+        return bool(refused.held) and refused.dimension == REQUESTS
 
     def _uncovered(self, account: str | None, amounts: Amounts) -> Amounts:
         share = dict(amounts)

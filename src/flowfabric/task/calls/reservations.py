@@ -375,6 +375,10 @@ class ReserveBlock:
     async def _charge(self, cost: Amounts) -> None:
         await self._settle(self.reservation_id, cost)
 
+    def _overdraws(self, _refused: OverLimit) -> bool:
+        """Return whether a refused reservation is made all the same."""
+        return False
+
     def _share(self, _account: str | None, amounts: Amounts) -> Amounts:
         """Return the part of the amounts that this block itself reserves in an account, or charges to it."""
         return amounts
@@ -446,7 +450,7 @@ class ReserveBlock:
                     if isinstance(refused := sending.result(), OverLimit):
                         break
                 else:
-                    self.reservation_id, runtime.spending.has_reserved = reservation_id, True
+                    self.reservation_id = reservation_id
                     return None
             except BaseException:
                 if sending is not None:
@@ -458,6 +462,8 @@ class ReserveBlock:
             # recorded before the cancellation.
             await runtime.rerun()
         amount = self._share(budget_id, amounts).get(refused.dimension, 0)
+        if budget_id is not None and refused.on_hard_limit is OnHardLimit.DENY and self._overdraws(refused):
+            return await self._try_to_reserve(reservation_id, amounts, is_forced=True)
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, amount, is_own=budget_id is None)
         self._retry_at = refused.retry_at
@@ -469,7 +475,6 @@ class ReserveBlock:
             other_amounts=refused.other_amounts,
             is_nested=refused.is_nested,
             follows_others=len(tried) > 1,
-            keeps_place=not runtime.spending.has_reserved,
         )
 
     async def _release_after(

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -518,7 +519,8 @@ class Waits:
         If no wait is over, release the lease, unless ``keep_lease`` is true. If some waits have been
         cancelled, return those without asking.
         """
-        headrooms = {wait.headroom for wait in waits if wait.headroom is not None}
+        headrooms = Counter(wait.headroom for wait in waits if wait.headroom is not None)
+        smallest = sorted(headrooms, key=lambda headroom: headroom.amount)[:BRANCH_WAITS_MAX]
         store_waits = set(waits)
         queued = {wait: wait.queued for wait in self.pending() if wait.queued and wait not in store_waits}
         command = SuspendBranchesArgs(
@@ -527,7 +529,7 @@ class Waits:
             waits=tuple(wait.signals for wait in waits if wait.signals is not None),
             queued=tuple(queued.values()),
             child_groups=tuple({wait.group: None for wait in waits if wait.group is not None}),
-            headroom=tuple(sorted(headrooms, key=lambda headroom: headroom.amount)[:BRANCH_WAITS_MAX]),
+            headroom=tuple(replace(headroom, calls=headrooms[headroom]) for headroom in smallest),
             executions=tuple({wait.execution_id: None for wait in waits if wait.execution_id})[
                 :AWAITED_EXECUTIONS_MAX
             ],

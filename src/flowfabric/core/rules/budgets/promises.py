@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 PROMISE_MS: Final = 5_000
 """The time for which room is kept for an execution that was woken, or is about to wait."""
 RECHECK_MS: Final = 60_000
-"""The longest time for which a budget with ``per`` keeps room for a waiting execution without checking it."""
+"""The longest time between checks that an execution for which room is kept still waits."""
 PROMISES_MAX: Final = 200
 """The maximum number of executions with a promise. Others are woken once half of them have reserved."""
 
@@ -46,7 +46,7 @@ def taken_before(
     """Return the usage together with the promises before an execution's own, or with all if it has none."""
     taken = Counter(usage.usage)
     for promise in takewhile(lambda promise: promise.execution_id != execution_id, promises):
-        taken.update(promise.amounts)
+        taken.update({name: amount * promise.calls for name, amount in promise.amounts.items()})
     return taken
 
 
@@ -73,7 +73,7 @@ def note_waiter(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
     """
     promises = {promise.execution_id: promise for promise in live_promises(usage, work.now)}
     is_first = not any(promise.is_waiting for promise in promises.values())
-    lifetime_ms = _staying_ms(budget) if stays else PROMISE_MS
+    lifetime_ms = _check_ms(budget) if stays else PROMISE_MS
     if not _may_keep_room(budget, usage, wanted):
         promises.pop(wanted.execution_id, None)
     elif wanted.execution_id in promises or ((stays or is_first) and len(promises) < PROMISES_MAX):
@@ -89,8 +89,11 @@ def use_promise(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
     """End the promise that a reservation has used or given up. ``usage`` must be an editable copy."""
     before = live_promises(usage, work.now)
     if budget.per_ms:
-        after = [promise for promise in before if promise.execution_id != wanted.execution_id]
         own = next((promise for promise in before if promise.execution_id == wanted.execution_id), None)
+        used = (
+            replace(promise, calls=promise.calls - 1) if promise is own else promise for promise in before
+        )
+        after = [promise for promise in used if promise.calls]
         # The next execution may need a promise now, or fit into room that this one has not used.
         may_wake = own is not None and (
             own.is_waiting or own.amounts != wanted.amounts or len(after) == PROMISES_MAX // 2
@@ -113,7 +116,7 @@ def next_check_at(budget: Budget, usage: BudgetUsage, now: int, *, has_waiters: 
         return None
     times = [promise.until for promise in live_promises(usage, now)]
     if budget.per_ms and has_waiters:
-        times.append(now + RECHECK_MS)
+        times.append(now + _check_ms(budget))  # The first may have been cancelled.
     return min(filter(None, [*times, budget.hold_end(now)]), default=None)
 
 
@@ -133,7 +136,7 @@ def offer_room(work: Work, args: OfferRoomArgs) -> RoomOffered:
     usage = get_usage(work, budget)
     offer = _offer_in_order if budget.per_ms else _offer_to_any
     chosen, promises, is_full = offer(budget, usage, args.waiters, work.now)
-    soon = work.now + _staying_ms(budget)
+    soon = work.now + _check_ms(budget)
     promises = tuple(
         replace(one, until=min(one.until, soon)) if one.execution_id in args.absent else one
         for one in promises
@@ -151,10 +154,13 @@ def _offer_in_order(
     chosen, is_held, is_full = [], budget.hold_end(now) is not None, False
     for wanted in waiters:
         execution_id = wanted.execution_id
+        if execution_id in chosen:
+            _add_call(budget, usage, promises, wanted, is_full=is_full)
+            continue
         taken = taken_before(() if wanted.is_nested else promises.values(), usage, execution_id)
         amounts = wanted.amounts or unknown_amounts(budget)
         has_room = not (is_held or _lacking(budget, usage, taken, amounts))
-        if _is_too_large(budget, wanted) or (has_room and not wanted.amounts):
+        if _is_too_large(budget, wanted) or (has_room and (wanted.is_parked or not wanted.amounts)):
             promises.pop(execution_id, None)
             chosen.append(execution_id)
         elif not (has_room or _may_keep_room(budget, usage, wanted)):
@@ -175,6 +181,20 @@ def _offer_in_order(
     return chosen, tuple(promises.values()), is_full
 
 
+def _add_call(
+    budget: Budget, usage: BudgetUsage, promises: dict[str, RoomPromise], wanted: RoomWanted, *, is_full: bool
+) -> None:
+    """Extend a woken execution's promise to another of its calls, if that fits beside all promises."""
+    own, taken = promises.get(wanted.execution_id), taken_before(promises.values(), usage, None)
+    if own is not None and not is_full:
+        amounts = dict(Counter(own.amounts) | Counter(wanted.amounts))
+        taken.update(
+            {name: (amount - own.amounts.get(name, 0)) * own.calls for name, amount in amounts.items()}
+        )
+        if not _lacking(budget, usage, taken, amounts):
+            promises[wanted.execution_id] = replace(own, amounts=amounts, calls=own.calls + 1)
+
+
 def _offer_to_any(
     budget: Budget, usage: BudgetUsage, waiters: Iterable[RoomWanted], now: int
 ) -> tuple[list[str], tuple[RoomPromise, ...], bool]:
@@ -187,7 +207,8 @@ def _offer_to_any(
     chosen, promised = [], Counter[str]()
     for wanted in waiters:
         amounts = wanted.amounts or unknown_amounts(budget)
-        if _is_too_large(budget, wanted) or (not wanted.amounts and is_unused):
+        needs_no_room = wanted.is_parked and not _lacking(budget, usage, usage.usage, wanted.amounts)
+        if _is_too_large(budget, wanted) or needs_no_room or (not wanted.amounts and is_unused):
             chosen.append(wanted.execution_id)
         elif not _lacking(budget, usage, taken, amounts) or not (wanted.amounts or promises or promised):
             taken.update(amounts)
@@ -225,8 +246,8 @@ def _may_keep_room(budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> bo
     )
 
 
-def _staying_ms(budget: Budget) -> int:
-    """Return the length of a promise that an execution renews from its worker, less often in long windows."""
+def _check_ms(budget: Budget) -> int:
+    """Return the time between checks that an execution still waits, which is longer in a long window."""
     return min(max(PROMISE_MS, slice_ms(budget)), RECHECK_MS)
 
 

@@ -41,6 +41,7 @@ from flowfabric.core.commands import (
     SettleAdmissionArgs,
     Settled,
 )
+from flowfabric.core.indexes import eligible_scope, short_digest
 from flowfabric.core.records import (
     Admission,
     Execution,
@@ -86,6 +87,9 @@ ADMISSION_CHECK_MS: Final = 60_000
 """The interval at which a slot in use is checked, because a failover can lose its release."""
 RECLAIMS_CHECKED_MAX: Final = 100
 """The number of lease epochs after an admission's own in which its pending release is looked for."""
+
+UNUSED_AFTER_MS: Final = 1_000
+"""The time after which the room of unblocked executions that no worker has claimed counts as unused."""
 
 
 class QuotaPolicyCommand(Protocol):
@@ -165,18 +169,20 @@ def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
     )
 
 
-def joins_backlog(quota: QuotaPolicy, execution: Execution) -> bool:
+def joins_backlog(quota: QuotaPolicy, execution: Execution, now: int) -> bool:
     """Return whether a new execution must queue behind a quota's waiters, even if a slot is free.
 
     Otherwise a worker that is still blocking a long backlog would give each freed slot to whichever execution
-    it has reached. Other lanes and priorities are exempt, so that a lane without a worker delays no other.
+    it has reached. Other queues and priorities are exempt, and so is every execution once the waiters leave
+    their room unused, so that those without a worker delay no others.
     """
     is_new = not (execution.lease_epoch or execution.lacks_headroom)
-    return quota.waiting and is_new and quota.backlog == _backlog_of(execution)
+    is_unused = quota.unclaimed_since is not None and quota.unclaimed_since + UNUSED_AFTER_MS <= now
+    return quota.waiting and is_new and not is_unused and quota.backlog == _backlog_of(execution)
 
 
 def _backlog_of(execution: Execution) -> str:
-    return f"{execution.priority} {execution.lane_id}"
+    return short_digest(f"{execution.priority} {eligible_scope(execution)}")
 
 
 # Shares
