@@ -171,8 +171,9 @@ async def test_a_runs_later_calls_keep_the_place_of_its_first_wait(sim, period):
     await submit_in_order(sim, "a")
     await ff.submit(ask_twice, "t")
     await sim.advance(1)
-    await submit_in_order(sim, "bc")
-    assert await minutes(sim, 3) == ["t", "t", "b"]
+    await submit_in_order(sim, "bcd")
+    # With `per`, the room after the first call is already kept for the next run.
+    assert await minutes(sim, 4) == (["t", "b", "t", "c"] if "per" in period else ["t", "t", "b", "c"])
 
 
 @PERIODS
