@@ -164,8 +164,10 @@ async def test_a_wait_that_was_cut_short_ends_when_that_happened(start, visit, s
 async def test_a_wait_without_a_call_has_the_explanation_as_its_row(ff, visit):
     run = await ff.submit("pack", 1, lane="nobody")
     assert (await visit(run)).rows == [
-        "Waiting for a worker. None is running for the lane 'nobody'. "
-        "In the lane's queue, it is the first run."
+        (
+            "Waiting for a worker. None is running for the lane 'nobody'. "
+            "In the lane's queue, it is the first run."
+        )
     ]
 
 
