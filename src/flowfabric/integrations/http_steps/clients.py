@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 import sys
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import aclosing, closing, contextmanager, suppress
@@ -48,6 +49,10 @@ def make_client(
     is_sync = isinstance(task, SyncTask)
     async_task = task._task if isinstance(task, SyncTask) else task  # noqa: SLF001
     mixin, base = (_Client, library.Client) if is_sync else (_AsyncClient, library.AsyncClient)
+    if options.keys().isdisjoint(("verify", "cert", "transport")):
+        files = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
+        context = _tls_context(library, options.get("trust_env", True), options.get("http2", False), files)
+        options = options | {"verify": context}
     client = _subclass(mixin, base)(**options)
     client._steps = Settings(library, async_task, run, dict(reserve or {}), usage, is_sync)  # noqa: SLF001 - ours
     return client
@@ -163,3 +168,12 @@ def _sending_for(transfer: Transfer) -> Generator[None, None, None]:
 @functools.cache
 def _subclass(mixin: type, base: type) -> Any:
     return type(base.__name__, (mixin, base), {"__module__": __name__})
+
+
+@functools.lru_cache(16)
+def _tls_context(library: ModuleType, trust_env: bool, *_affected_by: object) -> Any:  # noqa: FBT001
+    """Return the library's default TLS context. Loading one for each client would block the loop.
+
+    A connection sets the context's protocols, so clients with and without HTTP/2 do not share one.
+    """
+    return library.create_ssl_context(trust_env=trust_env)
