@@ -189,3 +189,22 @@ async def test_a_handler_sees_the_same_position_when_it_is_re_run(ff, sim):
 def test_the_blocking_twin_has_positions():
     with sync.FlowFabric("memory://") as app:
         assert [run.position() for run in app.submit_many("mail", [1, 2, 3])] == [0, 1, 2]
+
+
+@pytest.mark.parametrize("tenant", [None, "ada"])
+async def test_a_budgets_waiter_counts_the_woken_runs_that_wait_for_a_worker(ff, sim, tenant):
+    busy, release = asyncio.Barrier(17), asyncio.Event()
+
+    @ff.handler
+    async def occupy(number: int) -> None:
+        await busy.wait()
+        await release.wait()
+
+    kind, value, options = await fill(ff, sim, "per budget")
+    runs = await one_by_one(ff, sim, kind, value, [tenant] * 3, **options)
+    await ff.submit_many(occupy, range(16))
+    await busy.wait()
+    await ff.budget("provider").change_limits(hard={"tokens": 120})
+    found = await places(runs)
+    release.set()
+    assert found == [0, 1, 2]

@@ -209,7 +209,8 @@ async def in_a_block(task: Task) -> None:
 
 
 async def test_a_call_inside_a_block_goes_before_earlier_waiters(sim):
-    await ff.create_budget("model", hard={"tokens": 250}, per=60)
+    await ff.create_budget("model", hard={"tokens": 300}, per=60)
     await ff.submit(in_a_block)
-    await submit_in_order(sim, "abc")
-    assert await minutes(sim, 1) == ["n"]
+    await submit_in_order(sim, "a", 200)
+    await submit_in_order(sim, "bcd")
+    assert await minutes(sim, 1) == ["bn"]

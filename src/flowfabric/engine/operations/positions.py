@@ -81,7 +81,7 @@ async def position_of(engine: Context, execution: Execution) -> Position | None:
     ahead = _Ahead(engine, execution)
     match line:
         case BlockerKind.BUDGET:
-            await _add_budget_waiters(execution, ahead)
+            await _add_budget_waiters(engine, execution, ahead)
         case BlockerKind.LOCK:
             await _add_lock_waiters(engine, execution, ahead)
         case BlockerKind.QUOTA:
@@ -217,7 +217,11 @@ async def _add_blocked_by_quota(execution: Execution, ahead: _Ahead) -> None:
         await ahead.add_queue(WAITING, resuming, resuming, upto)
 
 
-async def _add_budget_waiters(execution: Execution, ahead: _Ahead) -> None:
+async def _add_budget_waiters(engine: Context, execution: Execution, ahead: _Ahead) -> None:
+    """Add the earlier waiters of the budgets, and those of the lane that a budget has already woken."""
+    await _add_claimable(engine, execution, ahead, claim_order(execution.priority, await engine.store.now()))
+    claimable = await load_outlines(engine, ahead.ids, execution.namespace, "first_budget_wait_at")
+    ahead.ids = {other_id for other_id, other in claimable.items() if other.first_budget_wait_at}
     awaited = {wait.budget_id for wait in execution.awaited_headroom}
     awaited.update(one.waits_for for one in execution.blockers if one.kind is BlockerKind.BUDGET)
     by_prefix = {short_digest(budget_id): budget_id for budget_id in awaited if budget_id}
