@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow, pyte
 COMPARISONS = peers.COMPARISONS | scale.COMPARISONS
 SAME_AS_VALKEY = ("postgres", "sqlite", "celery-threads-sqlite", "celery-prefork-sqlite")
 SIZES = {"valkey": 20, "valkey-sync": 20, "celery-threads": 20, "celery-prefork": 20, "waiting-runs": 10}
-SIZES |= {"celery-memory": 100, "celery-replacement": 50}
+SIZES |= {"celery-memory": 600, "celery-replacement": 50}
 
 
 @pytest.mark.parametrize("name", [name for name in COMPARISONS if name not in SAME_AS_VALKEY])

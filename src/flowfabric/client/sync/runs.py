@@ -296,7 +296,7 @@ class Budget(Twin[AsyncBudget]):
     reset = journalled(AsyncBudget.reset)
     """Reset the budget's usage to zero now."""
     hold = journalled(AsyncBudget.hold)
-    """Grant no reservation for a time, at most five minutes."""
+    """Grant no reservation for a time, for example because the provider has answered 429."""
     change_limits = blocking(AsyncBudget.change_limits)
     """Override the budget's limits for the given dimensions, and log the reason."""
     remove_overrides = blocking(AsyncBudget.remove_overrides)

@@ -209,6 +209,8 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     execution.input_binding, execution.places = args.input_binding, args.places
     # A lock's queue has an order of its own, in which an earlier time would overtake others.
     if (series := work.envelope.series) is not None and args.lock is None:
+        if execution.deadline_at is not None and args.execution_deadline_at is None:
+            execution.deadline_at -= execution.created_at - series.started_at
         execution.created_at = execution.last_transition_at = series.started_at
     if args.needs_quota_key:
         execution.has_stale_quota_key = execution.quota_id is not None
