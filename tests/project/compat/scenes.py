@@ -181,7 +181,7 @@ def side_by_side(stage, release, today):
     """
     old, new, server = stage.start(release), stage.start(today), stage.start(today)
     call((server, "serve"))
-    share_a_provider(old, new)
+    share_a_provider(stage.start(release), new)
     stage.servers["served"] = (stage.folder / "server").read_text()
     both = ["forward", "backward", "mixed"]
     stage.join({old: [*both, "served"], new: both})
@@ -215,4 +215,5 @@ def share_a_provider(old, new):
     for workers in ([old], [old, new]):
         call((new, "share", "submit"))
         call(*((process, "share", "work") for process in workers))
+    old.kill()  # Its duties would go on resetting the budget.
     call((new, "share", "alone"))
