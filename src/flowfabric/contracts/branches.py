@@ -94,7 +94,7 @@ class HeadroomWait(Value):
     other_amounts: Annotated[tuple[WantedAmount, ...], Meta(max_length=DIMENSIONS_MAX)] = ()
     """The reservation's amounts in other dimensions, if the wait ends only when these fit too."""
     is_nested: bool = False
-    """Whether a block around the reservation holds room in the budget, so that it waits behind nobody."""
+    """Whether an enclosing ``reserve`` block has a reservation in the budget. The wait then goes first."""
     follows_others: bool = False
     """Whether the reservation is made in other budgets before this one."""
     calls: Amount = 1

@@ -203,7 +203,7 @@ class PaidCall(ReserveBlock):
     # Sharing the cost with enclosing blocks
 
     async def _borrow(self) -> None:
-        """Take what the enclosing blocks have reserved for this call."""
+        """Cover this call with the unused amounts of the enclosing blocks' reservations."""
         for block in self._around:
             if await _must_reserve_again(block):
                 await self._reserve_again(block)
