@@ -33,7 +33,7 @@ def clean(payments: bytes) -> bytes:
     try:
         for payment_id, customer, cents in read_rows(payments):
             unique.setdefault(payment_id, (payment_id, customer, int(cents)))
-    except (ValueError, csv.Error):
+    except ValueError, csv.Error:
         # Errors are stored unencrypted, and the original one may quote the file.
         raise Fatal(f"the row after {len(unique)} valid payments is invalid") from None
     return write_rows(unique.values())

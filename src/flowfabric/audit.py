@@ -513,6 +513,6 @@ def _room_of(record: ChildGroup | ExecutionCost) -> dict[str, int]:
 def _rows_or_none(record: Record) -> Iterable[IndexRow]:
     try:
         return index_rows(record)
-    except (AssertionError, KeyError):
+    except AssertionError, KeyError:
         # A record in an illegal state has no index rows to compare. Another check reports that state.
         return ()

@@ -105,7 +105,7 @@ async def test_a_python_interface_refuses_only_the_options_that_have_a_reason(in
                     )
                 case "flow.add":
                     FlowFabric().flow("mailing").add("send", **options)
-        except (TypeError, errors.InvalidInput):
+        except TypeError, errors.InvalidInput:
             continue
         accepted.add(name)
     assert accepted == accepted_by(interface)

@@ -300,7 +300,7 @@ class Embedding(pydantic.BaseModel, arbitrary_types_allowed=True):
 
 @dataclass
 class Unfinished:
-    part: "Nowhere"  # noqa: F821
+    part: Nowhere  # noqa: F821
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ class Options(TypedDict, total=False):
 
 class Model(BaseModel):
     name: str
-    inner: list["Model"] = []
+    inner: list[Model] = []
     secret: SecretStr | None = None
 
 

@@ -168,7 +168,7 @@ def test_a_result_is_kept_and_an_input_is_kept_or_refused(part, part_kind):
         json.loads(data)
         try:
             sent = encode_value(value, kind)
-        except (Undecodable, Unencodable):
+        except Undecodable, Unencodable:
             continue
         read = decode_value(*sent, kind)
         if isinstance(part, (int, str)) and read == value:

@@ -227,7 +227,7 @@ def test_a_time_is_judged_alike_in_python_and_on_the_wire(now):
 def accepts(attempt):
     try:
         attempt()
-    except (InvalidInput, UnicodeEncodeError):
+    except InvalidInput, UnicodeEncodeError:
         return False
     return True
 

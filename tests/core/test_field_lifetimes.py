@@ -127,7 +127,7 @@ def measure(book, operation):
         value = planted_value(before, field)
         try:
             result = after(**{field: value})
-        except (errors.ExecutionNotFound, errors.ReplayNotAllowed):
+        except errors.ExecutionNotFound, errors.ReplayNotAllowed:
             return "prevents"
         if result.phase is not usual.phase or (operation == "restart" and result.round is None):
             return "prevents"

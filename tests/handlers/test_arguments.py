@@ -433,7 +433,7 @@ def test_an_argument_that_would_not_arrive_intact_is_refused_by_name(ff):
 @pytest.mark.slow
 async def test_an_optional_parameter_that_no_input_fills_may_have_any_annotation(ff, simulating):
     @ff.handler
-    async def fetch(a: int, b: int, client: "Undefined" = None) -> int:  # noqa: F821
+    async def fetch(a: int, b: int, client: Undefined = None) -> int:  # noqa: F821
         return a + b
 
     async with simulating(ff):

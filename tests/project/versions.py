@@ -44,7 +44,7 @@ def version_of(program, wanted, option):
     """Return a program's version, or exit if the program is missing or is not of the wanted series."""
     try:
         output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         sys.exit(f"{program} cannot be run. Install version {wanted}, or pass its path with {option}.")
     version = re.search(r"\d+(\.\d+)+", output)[0]
     if not f"{version}.".startswith(f"{wanted}."):

@@ -406,7 +406,7 @@ async def test_a_retry_waits_again_after_a_timeout_that_cancels_nothing(ff, sim,
     async def order(task: Task):
         try:
             await limit(task.sleep(1.5 * HOUR), HOUR)
-        except (TimeoutError, LookupError):
+        except TimeoutError, LookupError:
             await (task.note(late=True) if limit is by_own_error else task.step("complain", int))
             raise
 

@@ -33,7 +33,7 @@ OtherItem = make_dataclass("Item", [("code", int)])
 class Item:
     name: str
     default: int = 1
-    parts: list["Item"] = field(default_factory=list)
+    parts: list[Item] = field(default_factory=list)
 
 
 class Cat(msgspec.Struct, tag=1):
@@ -46,7 +46,7 @@ class Dog(msgspec.Struct, tag=2):
 
 class Node(pydantic.BaseModel):
     colour: Literal["red", "black"] = "red"
-    below: "Node | None" = None
+    below: Node | None = None
 
 
 @APP.handler(signals={"paid": Item, "a/b {c}": int})

@@ -12,7 +12,7 @@ from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver
 from tests.support import schemas, valkey
 
-DRIVERS: dict[str, type[ApswDriver] | type[StandardDriver]] = {"apsw": ApswDriver, "sqlite3": StandardDriver}
+DRIVERS: dict[str, type[ApswDriver | StandardDriver]] = {"apsw": ApswDriver, "sqlite3": StandardDriver}
 
 
 MAKERS: dict[str, Callable[[str], Any]] = {

@@ -138,7 +138,7 @@ class Server:
         assert self.ask("CONFIG", "SET", name, value) == b"+OK"
 
     @contextmanager
-    def replicated(self) -> Iterator["Server"]:
+    def replicated(self) -> Iterator[Server]:
         """A replica of this server, which follows it until the block is left."""
         replica = Server(replicaof=f"127.0.0.1 {self.listen()}")
         try:
@@ -148,7 +148,7 @@ class Server:
             replica.remove()
 
     @contextmanager
-    def unreplicated(self, key: str, *replicas: "Server") -> Iterator[None]:
+    def unreplicated(self, key: str, *replicas: Server) -> Iterator[None]:
         """Keep the block's writes from the replicas, and then kill this server.
 
         The replicas are paused. Data survives in the sockets' buffers, which a write to ``key`` fills.

@@ -28,10 +28,10 @@ async def test_dependencies_are_no_input_wherever_and_however_they_are_written(f
     @ff.handler
     async def greet(
         task: Task,
-        first: "Annotated[str, Depends(greeting)]",
+        first: Annotated[str, Depends(greeting)],
         name: str,
         *,
-        last: "Decimal" = Depends(greeting),
+        last: Decimal = Depends(greeting),
     ):
         return [first, name, last]
 
@@ -47,7 +47,7 @@ async def test_a_provider_may_be_a_coroutine_a_class_or_a_context_manager(ff, si
         yield 2
 
     class Greeter:
-        def __init__(self, word: "Annotated[str, Depends(greeting)]"):
+        def __init__(self, word: Annotated[str, Depends(greeting)]):
             self.word = word
 
     @ff.handler

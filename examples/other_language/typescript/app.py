@@ -36,7 +36,7 @@ class Receipt:
 @dataclass
 class Category:
     name: str
-    children: list["Category"] = field(default_factory=list)
+    children: list[Category] = field(default_factory=list)
 
 
 @ff.handler(signals={"paid": Payment})

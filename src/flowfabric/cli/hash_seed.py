@@ -80,7 +80,7 @@ class HashSeedAdoption:
         logging.disable()
         try:
             seed = _run(asyncio.wait_for(_existing_seed(url, namespace), EARLY_READ_S))
-        except (FlowFabricError, OSError):
+        except FlowFabricError, OSError:
             return
         finally:
             logging.disable(disabled_level)

@@ -153,7 +153,7 @@ def user_name() -> str:
     """Return the current user's login name for the operator log, or an empty string if it is unknown."""
     try:
         name = getpass.getuser()
-    except (KeyError, OSError, ImportError):
+    except KeyError, OSError, ImportError:
         return ""
     return name if name.isprintable() else ascii(name)
 

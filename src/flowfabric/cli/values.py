@@ -296,5 +296,5 @@ def decoded_json(data: bytes | None, encoding: str | None) -> Any:
         return None
     try:
         return parse_exact(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

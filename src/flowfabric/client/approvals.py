@@ -139,12 +139,12 @@ def _parsed(text: str, *, is_exact: bool = False) -> Any:
             return parse_exact(text)
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 
 def _instant(at_ms: int) -> datetime:
     try:
         return moment_of(at_ms / 1_000)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return datetime.max.replace(tzinfo=UTC)

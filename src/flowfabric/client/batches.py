@@ -83,6 +83,6 @@ def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
 
     try:
         return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         # An option is invalid, and the engine will reject it. A random digest matches no other call.
         return os.urandom(32)

@@ -135,6 +135,6 @@ def _names_arguments(value: Any, handler: Handler[..., Any]) -> bool:
         return False
     try:
         handler.parameters.encode_call(handler.parameters.bind((), value))
-    except (Undecodable, Unencodable):
+    except Undecodable, Unencodable:
         return False
     return True

@@ -102,6 +102,6 @@ def _decoded(schema: str) -> dict[str, Any]:
     """Parse a schema, or return ``{}`` if it is invalid, so that one bad schema cannot break the list."""
     try:
         parsed = json.loads(schema)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return parsed if isinstance(parsed, dict) else {}

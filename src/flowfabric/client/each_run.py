@@ -74,9 +74,7 @@ class RunNowRequest(msgspec.Struct, frozen=True, kw_only=True):
             )
 
 
-async def waiting_runs(
-    engine: Executor, request: RunNowRequest
-) -> AsyncGenerator[list[ExecutionSummary], None]:
+async def waiting_runs(engine: Executor, request: RunNowRequest) -> AsyncGenerator[list[ExecutionSummary]]:
     """Yield the matching runs that have not ended and are not running, by page and oldest first in each."""
     selection, cursor = request.filter.at(request.as_of), None
     until = request.as_of + 1 if selection.until is None else min(int(selection.until), request.as_of + 1)

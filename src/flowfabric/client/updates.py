@@ -85,7 +85,7 @@ class Updates:
         """Stop following the run."""
         await self._updates.aclose()
 
-    async def as_sse(self) -> AsyncGenerator[str, None]:
+    async def as_sse(self) -> AsyncGenerator[str]:
         """Yield the updates as server-sent events, in the format of the server's live route.
 
         The HTTP response has already started when this runs, so a not-found error becomes a final event named
@@ -104,13 +104,13 @@ class Updates:
             cursor = FROM_START if cursor == FROM_START else END
             yield encoded([Message("error", {"code": error.code, "message": error.message}, cursor)]).decode()
 
-    async def _read_updates(self) -> AsyncGenerator[Update, None]:
+    async def _read_updates(self) -> AsyncGenerator[Update]:
         async with aclosing(self._read_messages()) as messages:
             async for message in messages:
                 if message is not None:
                     yield Update(message.name, _content_of(message, self._parse), message.cursor)
 
-    async def _read_messages(self) -> AsyncGenerator[Message | None, None]:
+    async def _read_messages(self) -> AsyncGenerator[Message | None]:
         """Yield each update message, and yield None whenever no further message is available yet."""
         if self._after == END:
             return
@@ -162,7 +162,7 @@ class ExactUpdates(Updates):
     def _parse(data: bytes) -> Any:
         try:
             return parse_exact(without_class_tags(data))
-        except (ValueError, RecursionError):  # The frame may contain NaN.
+        except ValueError, RecursionError:  # The frame may contain NaN.
             return decode_value(data, JSON)
 
 

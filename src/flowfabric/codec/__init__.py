@@ -705,6 +705,6 @@ def _is_untyped(members: tuple[Any, ...]) -> bool:
 def _is_json(data: bytes) -> bool:
     try:
         parse_json(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

@@ -61,7 +61,7 @@ def split_arguments(data: bytes, positional: Sequence[str]) -> dict[str, bytes]:
         if not data.lstrip().startswith(b"["):
             return split_object(data)
         items = split_array(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Undecodable("expected an object of arguments by name, or an array of them in order") from None
     return by_position(items, positional)
 

@@ -67,7 +67,7 @@ class Encrypt:
         rest = memoryview(data)[len(key_id) + 1 :]
         try:
             return cipher.decrypt(rest[:NONCE_BYTES], rest[NONCE_BYTES:], key_id)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise Undecodable(
                 f"the key {key_id.decode()!r} is wrong, or the value has been changed"
             ) from None

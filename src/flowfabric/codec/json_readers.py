@@ -192,7 +192,7 @@ class Reader:
             if self.shape.is_beyond_msgspec or self.shape.obstacle():
                 return None
             decode = msgspec.json.Decoder(kind, dec_hook=_read_inner).decode
-        except (TypeError, NameError):
+        except TypeError, NameError:
             return None
         defaults = {record: values for record in self.shape.records if (values := _class_defaults(record))}
 
@@ -530,7 +530,7 @@ class _DocumentReader:
                     continue
                 value = read(shape, data, path)
                 rewritten = parse_json(self._write(value, with_subclasses=CLASS_KEY in data))
-            except (_UnknownClass, RecursionError):
+            except _UnknownClass, RecursionError:
                 raise
             except Exception as error:  # noqa: BLE001 - a validator may raise any error on foreign data
                 errors.append(why(error))

@@ -45,7 +45,7 @@ def with_quoted_decimals(data: bytes, shape: Shape) -> bytes:
             parse_int=lambda _: _Number(next(parsed), is_rounded=False),
             parse_float=lambda text: _Number(next(parsed), Decimal(repr(float(text))) != Decimal(text)),
         )
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return data
     positions, written = set(_decimal_positions(document, [shape])), itertools.count()
 

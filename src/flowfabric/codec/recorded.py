@@ -140,7 +140,7 @@ def with_recorded_fields(value: Any, recorded: bytes, reader: Reader, *, only_co
         if (restored := compare(value, read)) is not value:
             compare(restored, note_unfit)
         return compare(value, read) if unfit else restored
-    except (TypeError, ValueError, ArithmeticError, RecursionError, NameError):
+    except TypeError, ValueError, ArithmeticError, RecursionError, NameError:
         return value  # It has no JSON form to compare.
 
 

@@ -243,7 +243,7 @@ def _type_checking_imports(module: str) -> dict[str, list[str]]:
     """Return the imports in a module's ``if TYPE_CHECKING:`` blocks, keyed by the name that each binds."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
-    except (KeyError, OSError, TypeError, SyntaxError):
+    except KeyError, OSError, TypeError, SyntaxError:
         return {}
     blocks = (block for block in tree.body if isinstance(block, ast.If))
     guarded = (

@@ -38,7 +38,7 @@ _TEXT: Final = frozenset({str})
 
 
 @contextmanager
-def plain_values(*, is_wanted: bool = True) -> Generator[None, None, None]:
+def plain_values(*, is_wanted: bool = True) -> Generator[None]:
     """Set ``reads_plain_values`` inside a block."""
     token = reads_plain_values.set(is_wanted)
     try:

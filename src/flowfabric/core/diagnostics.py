@@ -104,7 +104,7 @@ def _masked_entry(value: bytes | None, role: Role) -> bytes | None:
         return msgspec.msgpack.encode(
             (msgspec.json.encode(masked), stored[1]) if role is not Role.ORDER else masked
         )
-    except (msgspec.DecodeError, UnicodeError, LookupError, TypeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, LookupError, TypeError, RecursionError:
         # A worker written in another language may record any bytes.
         return value
 

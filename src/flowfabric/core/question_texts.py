@@ -51,7 +51,7 @@ def edited_text(name: str, text: str, edited: str) -> str:
         return text
     try:
         standard = question_text(name, edited)
-    except (ValueError, RecursionError):  # An approver's JSON must not break the list of all questions.
+    except ValueError, RecursionError:  # An approver's JSON must not break the list of all questions.
         standard = f"Call {name} with {edited[:TEXT_CHARS_MAX]}…?"
     start = f"Call {name} with "
     if not text or re.fullmatch(rf"{re.escape(start)}\{{.*\?(\nThis is shortened\..*)?", text):

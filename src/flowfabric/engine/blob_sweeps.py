@@ -91,7 +91,7 @@ async def _in_bucket(call: Callable[..., R], *arguments: object) -> R:
     """Call a method of ``Offload`` in a thread, and report its driver's errors as an outage."""
     try:
         return await _threads.run(call, *arguments)
-    except (errors.FlowFabricError, ImportError):
+    except errors.FlowFabricError, ImportError:
         raise
     except Exception as error:
         raise errors.CodecUnavailable(

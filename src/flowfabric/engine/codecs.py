@@ -230,7 +230,7 @@ class Codecs:
                 raise Undecodable(f"the app has no codec {name!r}")
             try:
                 decoded = await self._call(name, "decode", body)
-            except (Undecodable, Unencodable):
+            except Undecodable, Unencodable:
                 raise
             except Exception as error:
                 # The error's text is only logged, because this message may be stored.
@@ -348,7 +348,7 @@ class Codecs:
         """Call a codec's ``encode`` or ``digest``. A handler's calls get its own error, and retry it."""
         try:
             return await self._call(name, method_name, data)
-        except (Unencodable, errors.FlowFabricError):
+        except Unencodable, errors.FlowFabricError:
             raise
         except Exception as error:
             if current_guard.get() is not None:

@@ -137,7 +137,7 @@ async def _declared(engine: EntryPoint, namespace: str, kind: str) -> frozenset[
 def _password_names(schema: str) -> frozenset[str]:
     try:
         root = json.loads(schema)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return frozenset()
     names: set[str] = set()
     aliases: list[tuple[str, str]] = []

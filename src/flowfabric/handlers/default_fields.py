@@ -53,7 +53,7 @@ def without_default_fields(
             reduced = _with_parts(
                 data, dict(zip(names, zip(values, shapes, strict=False), strict=False)), classes
             )
-    except (ValueError, TypeError, NameError, RecursionError):
+    except ValueError, TypeError, NameError, RecursionError:
         return None
     return None if reduced == data else reduced
 

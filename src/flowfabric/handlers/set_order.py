@@ -58,7 +58,7 @@ def with_sorted_sets(value: Any, payload: bytes, encoding: str) -> bytes | None:
     data = without_marks(payload, encoding).strip()
     try:
         ordered = _sorted(value, data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return None if ordered == data else ordered
 

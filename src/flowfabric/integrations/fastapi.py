@@ -99,7 +99,7 @@ def find_run(ff: FlowFabric | sync.FlowFabric) -> Callable[[str], Any]:
 def _or_not_found() -> Iterator[None]:
     try:
         yield
-    except (errors.ExecutionNotFound, errors.InvalidInput):
+    except errors.ExecutionNotFound, errors.InvalidInput:
         raise HTTPException(404, "There is no such run.") from None
 
 

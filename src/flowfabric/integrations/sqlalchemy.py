@@ -281,7 +281,7 @@ class _StepTransaction:
         return True
 
     @transparent_context
-    def unless_taken(self) -> Generator[None, None, None]:
+    def unless_taken(self) -> Generator[None]:
         """Discard the block's error if another try has committed, because that try's result counts."""
         try:
             yield
@@ -553,7 +553,7 @@ def _commits_by_itself(connection: Connection, options: dict[str, Any]) -> bool:
         return False
     try:
         return bool(dialect.detect_autocommit_setting(pooled.dbapi_connection))  # type: ignore[arg-type]
-    except (AttributeError, NotImplementedError):  # before SQLAlchemy 2.0.43, or the dialect cannot tell
+    except AttributeError, NotImplementedError:  # before SQLAlchemy 2.0.43, or the dialect cannot tell
         return False
 
 

@@ -85,7 +85,7 @@ def _drop_value(node: Any, field: str) -> bool:
         step = int(number) if number else name
         try:
             child = node[step]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             break
         parent, key, node = node, step, child
     if parent is None or key is None:

@@ -251,7 +251,7 @@ class HandlerRun(ABC):
             self.changed.set()
 
     @transparent_context
-    def in_step(self, caller: object) -> Generator[None, None, None]:
+    def in_step(self, caller: object) -> Generator[None]:
         """Prevent the handler from being suspended while ``caller`` is inside the ``with`` block.
 
         This context manager may be used from any thread.

@@ -514,7 +514,7 @@ def begin_member(
 
 
 @transparent_context
-def recording() -> Generator[None, None, None]:
+def recording() -> Generator[None]:
     """Protect a journal write inside the ``with`` block from cancellation.
 
     A race or other group that is decided meanwhile does not cancel the writing branch until the block ends.
@@ -579,7 +579,7 @@ def call_as_branch_owner(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 @transparent_context
-def framework_branch(parent: Branch, path: str, framework: Framework) -> Generator[None, None, None]:
+def framework_branch(parent: Branch, path: str, framework: Framework) -> Generator[None]:
     """Enter a branch for a framework that calls ``Task`` methods from its own asyncio tasks.
 
     Those tasks change between versions of the framework, so they all share the branch path ``path``. While

@@ -506,7 +506,7 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
         # of the outermost object.
         *_, name = msgspec.json.decode(data[:start] + b"[]}")
         payload = bytes(bytearray(_decode_numbers(memoryview(data)[start:end])))
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return data, {}
     return data[:start] + b"[]" + data[end:], {name: payload}
 
@@ -518,7 +518,7 @@ def _decoded(data: bytes) -> Any:
     """
     try:
         return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None
 
 
@@ -552,7 +552,7 @@ def read_as(kind: type[T], raw: dict[str, Any]) -> T:
     """
     try:
         value: T = from_wire(raw, kind)
-    except (errors.InvalidPolicyJson, errors.InvalidCapabilities):
+    except errors.InvalidPolicyJson, errors.InvalidCapabilities:
         raise
     except errors.InvalidInput as error:
         raise _unprocessable(f"{error.field}: {error.rule}") from error

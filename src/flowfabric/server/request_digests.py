@@ -41,7 +41,7 @@ def request_digest(target: object, body: bytes, *, is_msgpack: bool = False) -> 
             else json.loads(body or b"{}", parse_int=str.encode, parse_float=str.encode)
         )
         return content_digest((target, _compared(parsed)))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return content_digest((target, body))
 
 

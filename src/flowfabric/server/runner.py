@@ -283,7 +283,7 @@ class Server(uvicorn.Server):
         return await super().on_tick(counter)
 
     @contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         """Install no signal handlers, unlike uvicorn's default."""
         yield
 

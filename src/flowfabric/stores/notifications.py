@@ -223,7 +223,7 @@ def parse_digests(text: str) -> frozenset[int] | None:
     """Decode the result of ``format_digests``. Return None for any other text."""
     try:
         return frozenset(struct.unpack(f">{len(text) // 8}I", bytes.fromhex(text)))
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         return None
 
 

@@ -282,5 +282,5 @@ def is_recordable(name: str, value: Any, returns: Any) -> bool:
     """Return whether a step's result would come back from the journal unchanged."""
     try:
         return is_equal(value, value_from_bytes(step_bytes(name, value, returns), returns))
-    except (Unencodable, Undecodable):
+    except Unencodable, Undecodable:
         return False

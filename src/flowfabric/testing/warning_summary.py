@@ -35,7 +35,7 @@ class WarningSummary:
         self._source = nodeid
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, Any, None]:
+    def pytest_runtest_makereport(self) -> Generator[None, Any]:
         """Attach the latest warnings to a report."""
         outcome = yield
         if self._unreported:

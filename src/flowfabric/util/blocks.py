@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class _Block(Generic[T]):
-    def __init__(self, generator: Generator[T, None, None]) -> None:
+    def __init__(self, generator: Generator[T]) -> None:
         self._generator = generator
 
     def __enter__(self) -> T:
@@ -36,7 +36,7 @@ class _Block(Generic[T]):
         return False
 
 
-def transparent_context(function: Callable[P, Generator[T, None, None]]) -> Callable[P, _Block[T]]:
+def transparent_context(function: Callable[P, Generator[T]]) -> Callable[P, _Block[T]]:
     """Make a context manager as ``contextlib.contextmanager`` does, without changing exceptions.
 
     ``contextlib`` assigns to the exception's ``__traceback__``, which a frozen dataclass refuses.

@@ -44,7 +44,7 @@ def repeated_member(data: bytes, decoded: Any) -> str | None:
             _NAMES.decode(data.decode())
     except _Repeated as repeated:
         return str(repeated)
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         # The document is malformed or nested too deeply, for which its reader will reject it.
         return None
     return None

@@ -106,7 +106,7 @@ def _locations_of(name: str) -> list[str]:
     """Return the folders of a top-level package, or the file of a module, without importing it."""
     try:
         spec = importlib.util.find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return []
     if spec is None:
         return []

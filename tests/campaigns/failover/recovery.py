@@ -15,5 +15,5 @@ async def until_reachable(call: Callable[[], Awaitable[Any]]) -> Any:
         while True:
             try:
                 return await call()
-            except (errors.StoreUnreachable, errors.StoreTimeout):
+            except errors.StoreUnreachable, errors.StoreTimeout:
                 await asyncio.sleep(0.02)

@@ -31,7 +31,7 @@ class Effect:
     at: int
     name: str
     key: str
-    execution: "Execution" = field(repr=False)
+    execution: Execution = field(repr=False)
     part: int = 0
     steps: tuple[str, ...] = ()
     undoes: bool = False
@@ -60,7 +60,7 @@ class Execution:
 
     kind: str
     name: str
-    life: "Life" = field(repr=False)
+    life: Life = field(repr=False)
     state: str = "unread"
     offered: list[str] = field(default_factory=list)
     registered: dict[str, int] = field(default_factory=dict)
@@ -89,8 +89,8 @@ class Life:
     was_stopped: bool = False
     version: int = 1
     last_version: int = 1
-    fork: "Fork | None" = None
-    replay: "Life | None" = None
+    fork: Fork | None = None
+    replay: Life | None = None
     seen: dict[int, list] = field(default_factory=dict)
     state: str = "unread"
     reason: str = ""

@@ -241,7 +241,7 @@ def _is_answering(port):
         with closing(HTTPConnection("127.0.0.1", port, timeout=0.5)) as connection:
             connection.request("GET", "/healthz")
             connection.getresponse().read()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
     return True
 

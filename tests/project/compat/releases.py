@@ -52,7 +52,7 @@ def check_out(release, parent, root=ROOT):
     archive = ["git", "-C", root, "archive", release.commit]
     try:
         packed = subprocess.run(archive, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise CannotJudge(
             f"the git history with release {release.commit} is missing. Use git and a full clone; "
             "`git fetch --unshallow` completes a shallow one"

@@ -331,11 +331,11 @@ class Node:
 
     def __init__(
         self,
-        owner: "Node | None" = None,
+        owner: Node | None = None,
         *,
         ready: bool = True,
         delay_s: float = 0.0,
-        successor: "Node | None" = None,
+        successor: Node | None = None,
     ) -> None:
         self.owner, self.ready, self.delay_s = owner or self, ready, delay_s
         self.successor = successor

@@ -324,7 +324,7 @@ async def test_a_compensation_registered_while_the_last_failure_is_handled_is_fo
         try:
             work = task.call(child) if source == "child" else task.step("last", sold_out)
             await (task.gather(work) if source == "group" else work)
-        except (LookupError, RunFailed):
+        except LookupError, RunFailed:
             await agency.book(task, "a")
             raise
 

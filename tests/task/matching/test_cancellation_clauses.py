@@ -19,7 +19,7 @@ async def around_a_sleep(task):
 async def around_a_backoff(task):
     try:
         await task.with_options(retries=1, backoff=600).step("parse", int, "x")
-    except (ValueError, CancelledError):
+    except ValueError, CancelledError:
         await task.note(stage="failed")
 
 

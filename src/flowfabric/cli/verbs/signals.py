@@ -87,7 +87,7 @@ async def _approve(arguments: Namespace, answer: bytes) -> int:
             if snapshot is None:
                 raise errors.ExecutionNotFound(arguments.execution_id)
             waitpoint = await find_waitpoint(engine, arguments.execution_id, name)
-        except (errors.WaitpointNotFound, errors.Unauthorized):  # a token may answer without reading runs
+        except errors.WaitpointNotFound, errors.Unauthorized:  # a token may answer without reading runs
             if arguments.signal is not None or not (
                 only := await _only_question(engine, arguments.execution_id)
             ):

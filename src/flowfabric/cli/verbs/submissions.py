@@ -107,7 +107,7 @@ async def _submit_many(arguments: Namespace, lines: JsonLines, options: SubmitOp
                         awaited.append(outcome.execution_id)
                     else:
                         print_result(arguments, outcome, outcome.execution_id)
-            except (StoreError, OSError, asyncio.CancelledError):
+            except StoreError, OSError, asyncio.CancelledError:
                 end_progress()
                 first, last = batch[0].number, batch[-1].number
                 print_note(

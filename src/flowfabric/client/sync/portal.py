@@ -242,7 +242,7 @@ class Each(Generic[T]):
     def __init__(
         self,
         portal: Portal,
-        source: AsyncIterator[T] | AsyncGenerator[T, None],
+        source: AsyncIterator[T] | AsyncGenerator[T],
         *,
         is_journalled: bool = False,
     ) -> None:

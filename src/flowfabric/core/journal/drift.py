@@ -12,5 +12,5 @@ def drifted_calls_in(value: bytes | None) -> list[JournalKey]:
     try:
         listed, _ = msgspec.msgpack.decode(value or b"", type=tuple[bytes, str])
         return msgspec.json.decode(listed, type=list[JournalKey])
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return []

@@ -59,5 +59,5 @@ def decode_left_steps(value: bytes | None) -> tuple[LeftStep, ...]:
     try:
         data, _ = msgspec.msgpack.decode(value or b"", type=tuple[bytes, str])
         return msgspec.json.decode(data, type=tuple[LeftStep, ...])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return ()

@@ -46,7 +46,7 @@ def declared_names(schema: str) -> ArgumentNames | None:
         root = json.loads(schema)
         positional = list(root["properties"])[: len(root.get("prefixItems", ()))]
         aliases = {alias: name for name, alias in root.get(ALIASES, {}).items()}
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
+    except ValueError, TypeError, AttributeError, LookupError, RecursionError:
         return None
     return ArgumentNames(positional, aliases) if LISTS_ARGUMENTS in root else None
 
@@ -80,7 +80,7 @@ def call_digests(payload: bytes, encoding: str | None, names: ArgumentNames | No
         if value.keys() != set(first):
             return (_digest(value),)
         return _digest(value), _digest([value[name] for name in first])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ()
 
 

@@ -61,7 +61,7 @@ def header_of(data: bytes | None) -> Header | None:
         return None
     try:
         return _read_header(data[len(MARKER) : HEADER_BYTES_MAX].partition(b"\n")[0])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return None
 
 

@@ -196,5 +196,5 @@ def _parsed(given: Input, start: bytes) -> Any:
     """Return the JSON object or array that begins with ``start``, or an empty tuple for any other input."""
     try:
         return json.loads(without_class_tags(given.payload)) if given.payload.lstrip()[:1] == start else ()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ()

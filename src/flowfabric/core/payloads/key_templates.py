@@ -46,7 +46,7 @@ def fill(template: KeyTemplate, payload: bytes, encoding: str | None, binding: I
     try:
         name.encode()  # JSON can spell half of a surrogate pair, which no store can write.
         msgspec.convert(name, Name)
-    except (UnicodeError, msgspec.ValidationError):
+    except UnicodeError, msgspec.ValidationError:
         raise _refusal(
             template, f"must give 1 to {NAME_CHARS_MAX} characters without control characters"
         ) from None

@@ -91,7 +91,7 @@ def split_labels(data: bytes) -> tuple[bytes, list[str]]:
     try:
         packed = int(bits.translate(_TO_BITS), 2).to_bytes(len(bits) // 8)
         labels = zlib.decompressobj(wbits=-15).decompress(packed, LABELS_BYTES_MAX).decode()
-    except (ValueError, OverflowError, zlib.error):
+    except ValueError, OverflowError, zlib.error:
         return data, []
     return document + end, labels.split(",")
 
@@ -142,7 +142,7 @@ def embedded(fields: dict[str, str | int], name: str, data: bytes, encoding: str
 def _is_json(data: bytes) -> bool:
     try:
         json.loads(data.decode())  # Unlike msgspec, it accepts NaN and Infinity, which inputs may contain.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 
@@ -151,7 +151,7 @@ def array_length(data: bytes) -> int | None:
     """Return the number of items in a JSON array, or None if the data is not an array."""
     try:
         return len(json.loads(data.decode())) if data.lstrip().startswith(b"[") else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

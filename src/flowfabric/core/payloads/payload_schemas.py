@@ -132,7 +132,7 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
         top = comparison.resolved(comparison.root)
         if UNCHECKED in comparison.root or UNCHECKED in top or top.get("type") not in ("object", "array"):
             return None
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
+    except ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps:
         return None
     if payload.lstrip()[:1] in (b"{", b"["):
         return input_misfit(schema, payload, "json")
@@ -152,7 +152,7 @@ def misspelt_field(schema: str, payload: bytes | None) -> str | None:
         fields, aliases = top["properties"], top.get(ALIASES, {})
         omitted = [name for name in fields if name not in value and aliases.get(name) not in value]
         unknown = [name for name in value if name not in fields and name not in aliases.values()]
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
+    except ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps:
         return None
     spellings = {name.lower(): name for name in omitted[:_SPELLINGS_MAX]}
     for name in unknown[:_SPELLINGS_MAX]:
@@ -177,7 +177,7 @@ def field_names(schema: str) -> frozenset[str]:
             ):
                 return frozenset()
             names.update(part.get("properties", ()), part.get(ALIASES, {}).values())
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
+    except ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps:
         return frozenset()
     return frozenset(names)
 
@@ -187,7 +187,7 @@ def max_items(schema: str) -> int | None:
     try:
         root = _parsed(schema)
         limits = [part.get("maxItems") for part in (root, *root.get("anyOf", ()))]
-    except (msgspec.DecodeError, AttributeError, TypeError, RecursionError):
+    except msgspec.DecodeError, AttributeError, TypeError, RecursionError:
         return None
     return max((limit for limit in limits if type(limit) is int and limit > 0), default=None)
 
@@ -249,7 +249,7 @@ def _first_misfit(schema: str, payload: bytes | None, encoding: str | None, step
         return next(_misfits(comparison, comparison.root, value, "$"), None)
     except RecursionError:
         return _TOO_DEEP
-    except (ValueError, TypeError, AttributeError, LookupError):
+    except ValueError, TypeError, AttributeError, LookupError:
         # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
         return None
 
@@ -435,7 +435,7 @@ def _has_format(text: str, name: str, *, coercing: bool) -> bool:
             date.fromisoformat(text[:10])
         elif name == "time" and not _is_numeric(text):
             time.fromisoformat(text[:5])
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return False
     return True
 

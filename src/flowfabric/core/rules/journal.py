@@ -374,7 +374,7 @@ def published_waitpoint_id(entry: JournalRecord) -> str | None:
     try:
         published, _ = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
         return msgspec.json.decode(published, type=_Published).waitpoint_id
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return None
 
 

@@ -137,7 +137,7 @@ class Scan:
 
     async def batches(
         self, fields: str, among: Container[str] | None = None
-    ) -> AsyncGenerator[list[Outline], None]:
+    ) -> AsyncGenerator[list[Outline]]:
         """Yield each match once, in order, with these fields. If ``among`` is given, load only those ids."""
         rows = self.rows if among is None else [row for row in self.rows if row[1] in among]
         seen = set[str]()

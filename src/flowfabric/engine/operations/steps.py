@@ -96,7 +96,7 @@ async def _scan(engine: Context, execution: Execution, wanted: int | None) -> li
 def _recorded_step(entry: JournalRecord, number: int) -> RecordedStep:
     try:
         result, encoding = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         # A worker written in another language may record any bytes.
         result, encoding = entry.value or b"", None
     branch, name = shown_parts(entry.full_name or entry.name)

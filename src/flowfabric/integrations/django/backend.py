@@ -223,7 +223,7 @@ class FlowFabricBackend(BaseTaskBackend):
             attempts = ff.engine.execute(
                 ListAttemptsArgs(execution_id=result_id, limit=PAGE_ROWS_MAX, with_tracebacks=True)
             ).attempts
-        except (errors.ExecutionNotFound, errors.InvalidInput):
+        except errors.ExecutionNotFound, errors.InvalidInput:
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         if view.execution_kind not in _tasks:
             autodiscover_modules("tasks")

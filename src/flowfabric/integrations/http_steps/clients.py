@@ -156,7 +156,7 @@ class _Stream:
 
 
 @contextmanager
-def _sending_for(transfer: Transfer) -> Generator[None, None, None]:
+def _sending_for(transfer: Transfer) -> Generator[None]:
     token = _receiving.set(transfer)
     try:
         yield

@@ -64,7 +64,7 @@ class Transfer:
         return self.head
 
     @contextmanager
-    def sending(self) -> Generator[None, None, None]:
+    def sending(self) -> Generator[None]:
         """Count the request that the block sends, unless it never leaves. Any thread may call this."""
         self.sent += 1
         try:

@@ -142,7 +142,7 @@ async def _validated(ctx: RunContext[Any], call: ToolCallPart) -> Any:
     assert ctx.tool_manager is not None
     try:
         checked = await ctx.tool_manager.validate_tool_call(call, approved=True, wrap_validation_errors=False)
-    except (ValidationError, ModelRetry, ToolFailed):
+    except ValidationError, ModelRetry, ToolFailed:
         return None
     arguments = to_jsonable_python(checked.validated_args, serialize_unknown=True, bytes_mode="base64")
     return json.loads(_json(arguments))

@@ -80,7 +80,7 @@ def current_context() -> AgentContext:
 
 
 @transparent_context
-def using(context: AgentContext) -> Generator[None, None, None]:
+def using(context: AgentContext) -> Generator[None]:
     """Make ``context`` the current agent context for the duration of the block."""
     token = _context.set(context)
     try:
@@ -100,7 +100,7 @@ def agent_branch(label: str = "") -> AbstractContextManager[None]:
 
 
 @transparent_context
-def tool_call_branch(ctx: RunContext[Any] | None) -> Generator[bool, None, None]:
+def tool_call_branch(ctx: RunContext[Any] | None) -> Generator[bool]:
     """Enter the journal branch of the tool call that ``ctx`` describes. Yield whether the branch is new.
 
     The branch is named after the call's position in the recorded response. The order in which concurrent

@@ -34,7 +34,7 @@ class StepUsage:
         self.added: dict[str, Any] = {}
 
     @transparent_context
-    def measuring(self) -> Generator[None, None, None]:
+    def measuring(self) -> Generator[None]:
         """Return a block for one try of the step. An exception that leaves it carries the usage."""
         own = copy(self._before)
         for ctx in self._contexts:

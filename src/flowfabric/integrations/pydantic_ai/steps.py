@@ -172,7 +172,7 @@ def _context_in(params: Any) -> tuple[str, RunContext[Any] | None]:
 
 
 @transparent_context
-def marking_final_errors() -> Generator[None, None, None]:
+def marking_final_errors() -> Generator[None]:
     """Mark permanent errors raised in the block, so that neither the step nor the execution is retried."""
     try:
         yield

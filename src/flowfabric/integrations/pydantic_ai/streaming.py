@@ -60,7 +60,7 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
 
 
 @asynccontextmanager
-async def ending_answers(task: Task) -> AsyncGenerator[None, None]:
+async def ending_answers(task: Task) -> AsyncGenerator[None]:
     """Defer the ``answer_end`` frames of a block until it has succeeded."""
     ends: list[str | None] = []
     token = _ends.set(ends)

@@ -245,7 +245,7 @@ def _document(payload: bytes) -> str | None:
     try:
         text = split_labels(payload)[0].decode().strip()
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return text
 

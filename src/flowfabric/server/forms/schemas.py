@@ -61,7 +61,7 @@ def parse_schema(text: str) -> Schema:
     """Parse a schema. One that is malformed or unsupported is treated as allowing any value."""
     try:
         return msgspec.json.decode(text, type=Schema)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return Schema()
 
 

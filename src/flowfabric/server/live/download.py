@@ -33,7 +33,7 @@ class DownloadResponse(Response):
         self,
         request: ApiRequest,
         first: Chunk,
-        chunks: AsyncGenerator[Chunk, None],
+        chunks: AsyncGenerator[Chunk],
         file_format: ExportFormat,
     ) -> None:
         file_name = f"runs.{file_format.extension}"

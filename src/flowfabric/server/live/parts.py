@@ -21,9 +21,7 @@ BUFFERED_BYTES_MAX: Final = 8 * 1_024 * 1_024
 """The size up to which a body is collected first, so that it has a length and an error has a status."""
 
 
-async def respond_in_parts(
-    request: ApiRequest, parts: AsyncGenerator[bytes, None], media_type: str
-) -> Response:
+async def respond_in_parts(request: ApiRequest, parts: AsyncGenerator[bytes], media_type: str) -> Response:
     """Return a response whose body is ``parts``: an ordinary one if it is small, and otherwise a stream."""
     first = bytearray()
     async for part in parts:
@@ -37,7 +35,7 @@ class StreamedResponse(Response):
     """A response that sends ``first`` and then ``rest``. Unlike a download, it is finished at shutdown."""
 
     def __init__(
-        self, request: ApiRequest, first: bytes, rest: AsyncGenerator[bytes, None], media_type: str
+        self, request: ApiRequest, first: bytes, rest: AsyncGenerator[bytes], media_type: str
     ) -> None:
         super().__init__(media_type=media_type)
         del self.headers["content-length"]

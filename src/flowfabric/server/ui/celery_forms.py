@@ -52,7 +52,7 @@ class TaskArgumentsForm(PayloadForm):
                 continue
             try:
                 value = json.loads(text)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 value = None
             if not isinstance(value, PARTS[part]):
                 problems[part] = f"expected {_EXPECTED[part]}"

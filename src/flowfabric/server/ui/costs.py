@@ -80,5 +80,5 @@ def _unpack(text: str) -> Sums:
     try:
         data = zlib.decompressobj().decompress(base64.urlsafe_b64decode(text), CARRIED_BYTES_MAX)
         return msgspec.json.decode(data, type=Sums)
-    except (ValueError, zlib.error, msgspec.DecodeError):
+    except ValueError, zlib.error, msgspec.DecodeError:
         raise refused(400, "This URL is damaged. Start again from the list of runs.") from None

@@ -254,7 +254,7 @@ class PageRequest(ApiRequest):
         try:
             cookie = base64.urlsafe_b64decode(self.http.cookies.get(FLASH_COOKIE, ""))
             flash = msgspec.json.decode(cookie, type=FlashMessage)
-        except (ValueError, msgspec.DecodeError):
+        except ValueError, msgspec.DecodeError:
             return None
         return (
             flash if all(self._is_own(address) for address in (flash.undo, flash.link) if address) else None

@@ -222,7 +222,7 @@ def _default_file(name: str) -> str | None:
     try:
         path = platform.postgres_folder() / name
         return str(path) if path.exists() else None
-    except (RuntimeError, OSError):  # the home directory is missing or inaccessible
+    except RuntimeError, OSError:  # the home directory is missing or inaccessible
         return None
 
 

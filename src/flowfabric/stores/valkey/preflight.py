@@ -245,7 +245,7 @@ async def prepare(
     stored = await _read_layout(client)
     try:
         await client.load_library()
-    except (errors.StoreUnusable, errors.StoreFull):
+    except errors.StoreUnusable, errors.StoreFull:
         if may_upgrade or stored is None or stored.layout == LAYOUT or not await use_earlier_library(client):
             raise
     if stored is None:

@@ -247,7 +247,7 @@ class ApprovalWait:
         return f"{verb} {request.person}{again}{fork}"
 
     @transparent_context
-    def _notifying(self) -> Generator[None, None, None]:
+    def _notifying(self) -> Generator[None]:
         """Enter a branch in which notifications are journalled as steps inside the approval."""
         journal = self._runtime.journal
         branch = Branch(journal.run, step_path(*self._journal_key), asyncio.current_task(), journal.branch())

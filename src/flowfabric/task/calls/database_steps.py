@@ -73,7 +73,7 @@ class DatabaseStep:
         return wrapper
 
     @transparent_context
-    def running(self) -> Generator[str, None, None]:
+    def running(self) -> Generator[str]:
         """Yield the step's key, and refuse the task's journalled calls until the block ends.
 
         Raises:

@@ -101,7 +101,7 @@ class MappedSteps:
             self.undos = [Undo(runtime, self.name, step) for step in steps if step.undo is not None]
 
     @transparent_context
-    def registering(self) -> Generator[None, None, None]:
+    def registering(self) -> Generator[None]:
         """Allocate the compensations' keys, and note at the block's end if the handler gets no results."""
         for undo in self.undos:
             undo.allocate_key(None)

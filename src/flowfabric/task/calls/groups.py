@@ -143,7 +143,7 @@ async def map_items(
             try:
                 await map_call.raise_stored_failure()
                 return await group.outcomes(return_exceptions=return_exceptions)
-            except (Exception, asyncio.CancelledError):
+            except Exception, asyncio.CancelledError:
                 for index, undo in enumerate(steps.undos):
                     await undo.register_if_recorded(
                         map_call, journal.first_key(group.path_of(index), steps.name)
@@ -286,7 +286,7 @@ class Group:
                 await self._stop_the_rest()
 
     @transparent_context
-    def _closed_on_failure(self) -> Generator[None, None, None]:
+    def _closed_on_failure(self) -> Generator[None]:
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:

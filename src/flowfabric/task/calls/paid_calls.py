@@ -283,7 +283,7 @@ class PaidCall(ReserveBlock):
 
 
 @transparent_context
-def beside_paid_calls() -> Generator[None, None, None]:
+def beside_paid_calls() -> Generator[None]:
     """Return a block for users' code that runs during a paid call, and whose own calls count in addition."""
     blocks = tuple(one for one in enclosing_reservations.get() if not isinstance(one, PaidCall))
     token = enclosing_reservations.set(blocks)

@@ -52,7 +52,7 @@ async def report_usage(
     )
     try:
         return await _report(runtime, budgets, amounts, journal_key)
-    except (Interrupt, asyncio.CancelledError):
+    except Interrupt, asyncio.CancelledError:
         if _is_last_chance(runtime, journal_key):
             with suppress(errors.FlowFabricError):
                 await asyncio.shield(

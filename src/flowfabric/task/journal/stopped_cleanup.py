@@ -106,7 +106,7 @@ class StoppedCleanup:
         return place if place is Place.HERE else Place.UNDER_LEASE
 
     @contextmanager
-    def before_rollback(self) -> Generator[None, None, None]:
+    def before_rollback(self) -> Generator[None]:
         """Enclose the try and the record of a clean-up step. If it fails, the rollback runs it again."""
         lease = self._leased.lease
         lease.has_run_blocks = not self._has_left_calls

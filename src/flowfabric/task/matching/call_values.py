@@ -383,6 +383,6 @@ def _below(path: int, label: object, flags: int = 0) -> int:
 def _digest(data: Any) -> int:
     try:
         encoded = msgspec.msgpack.encode(data)
-    except (OverflowError, UnicodeError):  # a huge integer, or a lone surrogate
+    except OverflowError, UnicodeError:  # a huge integer, or a lone surrogate
         encoded = ascii(list(map(scalar_text, data))).encode()
     return int.from_bytes(hashlib.sha256(encoded).digest()[:6])

@@ -79,7 +79,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
     """Return the attributes in an object's dict and slots, without running its code."""
     try:
         attributes: dict[str, Any] = dict(object.__getattribute__(value, "__dict__"))
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         attributes = {}
     kind: Any = type(value)
     for name, slot in _slots_of(kind):

@@ -172,7 +172,7 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
         lease.refuse_command(error)
         if "has_lost_writes" not in error.details:
             log.warning("the outcome of %s came too late to be stored: %s", execution_id, error)
-    except (Exception, HeldBackInterrupt):
+    except Exception, HeldBackInterrupt:
         log.exception("the outcome of %s could not be recorded, so the handler will run again", execution_id)
     else:
         if type(result) is ExecutionCompleted and result.unread_signals:

@@ -35,7 +35,7 @@ def drop_if_missed(work: Work, run: Execution) -> bool:
         if schedule is None or schedule.next_at is None or schedule.timing.catch_up is not CatchUp.NONE:
             return False
         time_after(schedule.timing, at)  # needs the zone, as dropping does
-    except (errors.InvalidInput, ValueError):
+    except errors.InvalidInput, ValueError:
         return False  # A machine that lacks the time zone cannot tick either, but must go on claiming.
 
     if time := next((one for one in schedule.unattended if one.execution_id == run.execution_id), None):

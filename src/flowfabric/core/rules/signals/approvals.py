@@ -177,7 +177,7 @@ def is_approving(payload: bytes | None) -> bool:
     """Return whether a vote's payload approves or refuses. Raise ``InvalidInput`` if it does neither."""
     try:
         return msgspec.json.decode(payload or b"", type=_Verdict).approved
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         raise errors.InvalidInput(
             field="payload", rule="$.approved: expected true or false", rule_is="problem"
         ) from None
@@ -241,7 +241,7 @@ def _with_arguments(question: Question, person: str, payload: bytes, schema: str
         arguments = parse_exact(without_marks(payload, "json")).get("arguments")
         given = None if arguments is None else exact_text(arguments)
         is_same = given is not None and is_same_json(given, question.arguments)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise errors.InvalidInput(
             field="payload", rule="$.arguments: expected an object", rule_is="problem"
         ) from None
@@ -268,7 +268,7 @@ def _omitted_arguments(current: str, edit: object, schema: str) -> list[str]:
     try:
         arguments = parse_exact(current)
         names = list(arguments.keys())
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return []
     nested: list[str] = []
     with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):

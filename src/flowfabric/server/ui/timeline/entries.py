@@ -44,7 +44,7 @@ def value_of(entry: object) -> bytes:
         return b""
     try:
         return msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])[0]
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return entry.value or b""
 
 
