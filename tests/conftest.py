@@ -1,10 +1,8 @@
 """Defaults of the whole suite; the fixtures of a subject are in that subject's folder."""
 
-import ast
 import asyncio
 import gc
 import itertools
-import sys
 from functools import cache
 
 import pytest
@@ -33,21 +31,6 @@ settings.load_profile("suite")
 asyncio.set_event_loop(None)
 
 _folders = itertools.count()
-
-
-def _parse_without_collecting(*args, parse=ast.parse, **options):
-    """Parse safely where a finalizer that formats a traceback breaks the parser (CPython gh-106905)."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return parse(*args, **options)
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-if sys.version_info < (3, 12):
-    ast.parse = _parse_without_collecting
 
 
 @pytest.hookimpl(wrapper=True)

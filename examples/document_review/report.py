@@ -71,7 +71,7 @@ def print_report(facts: Facts) -> bool:
     rows = [HEADERS, *(_row(facts, outcome) for outcome in facts.outcomes)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        print("  ".join(map(str.ljust, row, widths)).rstrip())
+        print("  ".join(map(str.ljust, row, widths, strict=True)).rstrip())
     print(f"\n{_totals(facts)}\n")
     results = checks(facts)
     for name, passed in results.items():

@@ -90,9 +90,7 @@ def test_racing_first_workers_agree_and_a_later_one_imports_the_app_once(url):
 
 
 def test_a_store_that_the_app_does_not_use_is_not_created(url):
-    # From Python 3.14, this call raises in every program that has not set a loop.
-    code = "import asyncio; asyncio.get_event_loop()" if sys.version_info < (3, 14) else ""
-    write_app(code, url="sqlite:///own.db")
+    write_app("", url="sqlite:///own.db")
     assert Start(FF_URL=url).has_seed(seed_of("sqlite:///own.db"))
     assert not asyncio.run(store_exists(url))
 

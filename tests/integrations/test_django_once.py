@@ -2,7 +2,6 @@
 
 import contextlib
 import sqlite3
-import sys
 import threading
 import unittest
 from datetime import date
@@ -231,9 +230,12 @@ def test_a_database_that_django_does_not_commit_is_refused(ff, add_database):
     assert counts() == (0, 0)
 
 
-SQLITE_OPTIONS = [{}, {"transaction_mode": "IMMEDIATE"}, {"transaction_mode": "EXCLUSIVE"}]
-if sys.version_info >= (3, 12):
-    SQLITE_OPTIONS.append({"autocommit": True})
+SQLITE_OPTIONS = [
+    {},
+    {"transaction_mode": "IMMEDIATE"},
+    {"transaction_mode": "EXCLUSIVE"},
+    {"autocommit": True},
+]
 
 
 @pytest.mark.parametrize("options", SQLITE_OPTIONS, ids=str)

@@ -1,6 +1,5 @@
 """``once`` with SQLAlchemy runs a function in the transaction that it asked for, or refuses."""
 
-import sys
 from contextlib import suppress
 
 import pytest
@@ -178,14 +177,11 @@ SQLITE_MODES = [
     ({"isolation_level": None}, None, False),
     ({"isolation_level": None}, "BEGIN", True),
     ({"isolation_level": None}, "BEGIN IMMEDIATE", True),
+    ({"autocommit": False}, None, True),
+    ({"autocommit": False, "isolation_level": None}, None, True),
+    ({"autocommit": True}, None, False),
+    ({"autocommit": True}, "BEGIN", False),
 ]
-if sys.version_info >= (3, 12):
-    SQLITE_MODES += [
-        ({"autocommit": False}, None, True),
-        ({"autocommit": False, "isolation_level": None}, None, True),
-        ({"autocommit": True}, None, False),
-        ({"autocommit": True}, "BEGIN", False),
-    ]
 
 
 @on(*SQLITE)

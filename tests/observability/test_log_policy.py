@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import logging
 import re
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -133,9 +132,7 @@ async def test_a_thread_that_inherits_a_context_logs_only_into_the_run_that_call
 ):
     def start(thread, start=threading.Thread.start):
         """Start a thread as free-threaded Python does."""
-        thread._context = context = copy_context()
-        if sys.version_info < (3, 14):
-            thread.run = lambda run=thread.run: context.run(run)
+        thread._context = copy_context()
         start(thread)
 
     monkeypatch.setattr(capture, "THREADS_INHERIT_CONTEXT", True)

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import sys
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -169,16 +168,11 @@ async def test_an_exit_in_a_branch_fails_its_work_and_not_the_worker(
         assert type(error).__name__ in view.failure_reason
 
 
-def old_style(loop: asyncio.AbstractEventLoop, coroutine: Any) -> asyncio.Task[Any]:
+def own_factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **_options: Any) -> asyncio.Task[Any]:
     return asyncio.Task(coroutine, loop=loop, name="of the user")
 
 
-def new_style(loop: asyncio.AbstractEventLoop, coroutine: Any, **_options: Any) -> asyncio.Task[Any]:
-    return old_style(loop, coroutine)
-
-
-OWN_FACTORY = old_style if sys.version_info < (3, 14) else new_style  # which passes the name to a factory
-FACTORIES = [found for found in (OWN_FACTORY, getattr(asyncio, "eager_task_factory", None)) if found]
+FACTORIES = [own_factory, asyncio.eager_task_factory]
 
 
 @pytest.mark.parametrize("factory", FACTORIES)

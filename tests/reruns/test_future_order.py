@@ -1,7 +1,6 @@
 """A re-run sees the same order with futures that are no tasks, under ``wait_for`` and in AnyIO's scopes."""
 
 import asyncio
-import sys
 import time
 
 import anyio
@@ -50,10 +49,9 @@ async def test_a_cleanup_that_outlives_wait_for_keeps_its_place(ff, options):
         await task.sleep(600)
         return seat
 
-    # From Python 3.12 on, `wait_for` starts no task, so the scope cancels the step too.
-    expected = "released" if sys.version_info < (3, 12) else "held"
+    # `wait_for` starts no task, so the scope cancels the step too.
     async with simulate(ff, **options):
-        assert await (await ff.submit(hold_seat)).result() == expected
+        assert await (await ff.submit(hold_seat)).result() == "held"
 
 
 @pytest.mark.slow

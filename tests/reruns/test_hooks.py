@@ -18,7 +18,6 @@ def internals(loop):
         "factory": loop.get_task_factory(),
         "patched": [
             asyncio.Timeout.reschedule,
-            asyncio.TaskGroup._on_task_done,
             vars(asyncio.tasks).get("set"),
         ],
     }

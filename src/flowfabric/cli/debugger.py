@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, ExitStack
 from contextvars import Context, copy_context
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from flowfabric.cli.output import print_note
 from flowfabric.frameworks.flask_contexts import branch_in_app_context, flask_app
@@ -76,7 +76,7 @@ async def open_debugger(stop: Stop, app: FlowFabric, claim: ClaimedWork) -> None
             ended.set_result(None)
 
     print_note("This is a post-mortem prompt: the handler cannot go on, so next, step and continue exit.")
-    if (function := stop.function) is not None:
+    if (function := cast("partial[Any] | None", stop.function)) is not None:
         kind = HandlerCall if stop.kind == "not_called" else StepCall
         vars(builtins)["step_call"] = call = kind(function.func, *function.args, **function.keywords)
         if isinstance(call, HandlerCall):

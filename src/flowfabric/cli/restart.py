@@ -88,9 +88,9 @@ def is_debugged_or_profiled() -> bool:
     Those of coverage.py and cProfile do not count, because they start again with the command line.
     """
     # A debugger may have no trace function: it has no breakpoints yet, or it uses sys.monitoring.
-    monitoring, pydevd = getattr(sys, "monitoring", None), sys.modules.get("pydevd")
+    pydevd = sys.modules.get("pydevd")
     if (
-        (monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None)
+        sys.monitoring.get_tool(sys.monitoring.DEBUGGER_ID) is not None
         or (pydevd is not None and pydevd.get_global_debugger() is not None)
         or any(frame.f_globals.get("__name__") == "bdb" for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
     ):

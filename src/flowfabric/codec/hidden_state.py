@@ -267,7 +267,7 @@ def _items(mapping: Mapping[Any, Any]) -> Mapping[Any, Any]:
 
 
 def _are_identical(old: list[Any], new: list[Any]) -> bool:
-    return len(old) == len(new) and all(map(is_, old, new))
+    return len(old) == len(new) and all(map(is_, old, new, strict=True))
 
 
 @functools.lru_cache(1_024)

@@ -12,6 +12,7 @@ import functools
 import inspect
 import sys
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import GenericAlias, NoneType, UnionType
@@ -78,7 +79,7 @@ def annotations_of(owner: Any) -> Mapping[str, Any]:
     except AttributeError:
         return {}
     except NameError:
-        annotations: Mapping[str, Any] = inspect.get_annotations(owner, **_as_source("format"))
+        annotations: Mapping[str, Any] = inspect.get_annotations(owner, format=Format.STRING)
         return annotations
 
 
@@ -87,7 +88,7 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(function)
     except NameError:
-        return inspect.signature(function, **_as_source("annotation_format"))
+        return inspect.signature(function, annotation_format=Format.STRING)
 
 
 def field_type(kind: type[Any], name: str) -> Any:
@@ -221,11 +222,6 @@ def name_of(hint: Any) -> str:
 def globals_of(module: str) -> Mapping[str, Any]:
     """Return the globals of the named module, or an empty mapping if it is not imported."""
     return getattr(sys.modules.get(module), "__dict__", {})
-
-
-def _as_source(parameter: str) -> dict[str, Any]:
-    """Return the keyword argument that makes Python 3.14's ``inspect`` return annotations as strings."""
-    return {parameter: __import__("annotationlib").Format.STRING}
 
 
 def _recursive_alias_named(name: str) -> Any:

@@ -174,7 +174,7 @@ class _LastValidEntries:
 
     def has(self, entries: tuple[object, ...]) -> bool:
         cached = self.entries
-        return len(entries) == len(cached) and all(map(is_, entries, cached))
+        return len(entries) == len(cached) and all(map(is_, entries, cached, strict=True))
 
     def keep(self, entries: tuple[object, ...]) -> bool:
         with suppress(TypeError):

@@ -127,5 +127,5 @@ def _is_same(first: object, second: object) -> bool:
     if isinstance(first, dict) and isinstance(second, dict):
         return first.keys() == second.keys() and all(_is_same(first[key], second[key]) for key in first)
     if isinstance(first, list) and isinstance(second, list):
-        return len(first) == len(second) and all(map(_is_same, first, second))
+        return len(first) == len(second) and all(map(_is_same, first, second, strict=True))
     return first == second and isinstance(first, bool) is isinstance(second, bool)

@@ -165,7 +165,6 @@ class Batcher:
         If the command fails, the exception is the future's result and is not raised.
         """
         if self._collecting is not None and not self._collecting.done():
-            # Naming the loop saves looking it up, which takes a system call on Python 3.11.
             return _enqueue(self._queue, command, envelope, asyncio.Future(loop=self._loop))
         waiter = _enqueue(self._queue, command, envelope, asyncio.Future())
         self._start()

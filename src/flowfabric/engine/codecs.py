@@ -302,7 +302,7 @@ class Codecs:
         """Return a command's result, or a part of it, with its payloads decoded."""
         if type(result) in (tuple, list):
             parts = [await self.decode_result(part) for part in result]
-            return result if all(map(operator.is_, parts, result)) else type(result)(parts)
+            return result if all(map(operator.is_, parts, result, strict=True)) else type(result)(parts)
         if not isinstance(result, msgspec.Struct):
             return result
         changes: dict[str, Any] = {}

@@ -82,7 +82,7 @@ def _sorted(value: Any, data: bytes) -> bytes:
             value
         ):
             return data
-        parts = list(map(_sorted, value, items))
+        parts = list(map(_sorted, value, items, strict=True))
         parts = sorted(parts) if is_set else parts
         return data if parts == items else b"[%b]" % b",".join(parts)
     if data.startswith(b"{") and (fields := value if isinstance(value, Mapping) else fields_of(value)):

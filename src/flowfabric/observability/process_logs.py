@@ -63,7 +63,7 @@ class SentRecord:
         passed: object = remaining.filter(record)
         if not passed:
             return None
-        if isinstance(passed, logging.LogRecord):  # Since Python 3.12, a filter may replace the record.
+        if isinstance(passed, logging.LogRecord):  # A filter may replace the record.
             record = passed
         loggers = list(_loggers_of(record))
         handlers = [

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from enum import Enum, auto
 from traceback import walk_tb
-from types import FunctionType, MethodType
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 if TYPE_CHECKING:
@@ -92,12 +92,6 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
     if any(map(_is_anyio_lock, frames)):
         return State.LOCK
     match functions:
-        # On Python 3.11, `wait_for` runs its awaitable in another task.
-        case [*_, ("asyncio.tasks", "wait_for")]:
-            inner = frames[-1].f_locals.get("fut")
-            if isinstance(inner, asyncio.Task) and not inner.done():
-                return state_of(inner, is_own, is_idle)
-            return State.IDLE if _is_own_future(inner, is_own) else State.WORK
         case [*_, ("asyncio.tasks", "sleep")]:
             return State.SLEEP
         case [*outer, ("asyncio.locks" | "asyncio.queues", _)]:
@@ -150,19 +144,9 @@ def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_fra
     return is_framework_owned
 
 
-def waiting_task(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
-    """Return the asyncio task that is actually blocked on a lock.
-
-    This is ``task`` itself, except on Python 3.11, where ``wait_for`` runs its awaitable in an inner task.
-    """
-    *_, (_, frame) = _stack(task)
-    inner = frame.f_locals.get("fut") if frame.f_code.co_name == "wait_for" else None
-    return waiting_task(inner) if isinstance(inner, asyncio.Task) else task
-
-
 def awaited_lock(task: asyncio.Task[Any]) -> object:
     """Return the lock, semaphore, event or queue that a task in state ``LOCK`` is waiting for."""
-    frames = frames_of(waiting_task(task))
+    frames = frames_of(task)
     return next(filter(_is_anyio_lock, frames), frames[-1]).f_locals.get("self")
 
 
@@ -171,15 +155,11 @@ def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
     held = set()
     for task in tasks:
         for coroutine, frame in _stack(task):
-            # An `async with` block keeps the lock's `__aexit__` method on the frame's value stack, even while
-            # `__aenter__` is still waiting for the lock.
+            # An `async with` block keeps the unbound `__aexit__` and then the lock on the frame's value
+            # stack, even while `__aenter__` is still waiting for the lock.
             values = gc.get_referents(coroutine)
             for value, following in zip(values, [*values[1:], None], strict=True):
-                if type(value) is MethodType and _is_exit(value.__func__):
-                    held.add(id(value.__self__))
-                elif _is_exit(value) and frame.f_code is not value.__code__:
-                    # Since Python 3.14, the frame's value stack holds the unbound `__aexit__`, followed by
-                    # the lock.
+                if _is_exit(value) and frame.f_code is not value.__code__:
                     held.add(id(following))
     return held
 
@@ -192,10 +172,9 @@ def _is_exit(function: object) -> bool:
 
 
 def context_of(task: asyncio.Task[Any]) -> Context | None:
-    """Return the ``contextvars`` context of a task that awaits a future, or None if it cannot be found."""
-    # `Task.get_context` exists only since Python 3.12.
-    callbacks = getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
-    return next((context for wake, context in callbacks if getattr(wake, "__self__", None) is task), None)
+    """Return the ``contextvars`` context of a task that awaits a future, or None for any other task."""
+    awaited = getattr(task, "_fut_waiter", None)
+    return None if awaited is None or awaited.done() else task.get_context()
 
 
 def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:

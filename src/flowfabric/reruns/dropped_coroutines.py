@@ -75,7 +75,7 @@ def _is_unwinding(frame: FrameType) -> bool:
     code, before = frame.f_code.co_code, frame.f_lasti - 2
     if dis.opname[code[frame.f_lasti]] in _UNPACKING:
         return True  # The frame gets its traceback only afterwards.
-    # Since Python 3.12, a comprehension has an exception handler that drops its list.
+    # A comprehension has an exception handler that drops its list.
     if dis.opname[code[before]] == "SWAP" and any(
         entry.target == before for entry in getattr(dis.Bytecode(frame.f_code), "exception_entries", ())
     ):

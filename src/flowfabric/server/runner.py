@@ -109,7 +109,7 @@ class GuardedProtocol(HttpToolsProtocol):
         self._rest_arrived()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse incoming data, or respond with 431 if the headers exceed the size limit."""
         if self._head_timer is not None:
             self._head_bytes += len(data)
@@ -128,7 +128,7 @@ class GuardedProtocol(HttpToolsProtocol):
             # response. There will be no response, so restart the timer here.
             self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
 
-    def _parse(self, data: bytes) -> None:
+    def _parse(self, data: bytes | memoryview) -> None:
         unparsed = [memoryview(data)]
         while unparsed:
             piece = unparsed.pop()

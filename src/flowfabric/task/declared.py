@@ -110,7 +110,7 @@ def step(
         if undo is not None:
             _check_undo(definition)
         if is_async:
-            _mark_as_coroutine_function(declared)
+            inspect.markcoroutinefunction(declared)
         setattr(declared, ATTRIBUTE, definition)
         install_pool_hook(_current_branch, _refuse_in_pool)
         return declared
@@ -183,15 +183,6 @@ def _check_undo(definition: StepDefinition) -> None:
         args = tuple(None for one in given if one.kind is not one.KEYWORD_ONLY)
         kwargs = {one.name: None for one in given if one.kind is one.KEYWORD_ONLY}
         require_fit(definition.name, definition.undo, args, kwargs)
-
-
-def _mark_as_coroutine_function(function: Any) -> None:
-    if hasattr(inspect, "markcoroutinefunction"):
-        inspect.markcoroutinefunction(function)
-    else:
-        # Python 3.11 has only this flag. It does not change how a function that is compiled already runs.
-        code = function.__code__
-        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
 
 
 # Calling

@@ -33,7 +33,7 @@ def dumps(value: Any, rule: str) -> bytes:
     try:
         _Pickler(buffer).dump(value)
     except Unencodable as refusal:
-        vars(refusal).pop("__notes__", None)  # Since Python 3.14, pickle lists our wrappers in notes.
+        vars(refusal).pop("__notes__", None)  # Pickle lists our wrappers in notes.
         raise
     except Exception as error:
         raise Unencodable(f"{rule}: {error}") from error

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import inspect
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 
@@ -52,7 +52,7 @@ class StepDefinition:
         return functools.wraps(self.function)(call_and_await if self.is_async else call)
 
 
-class DeclaredCall(NamedTuple):
+class DeclaredCall:
     """A call of a declared step, in the form in which ``task.step`` gets an undeclared function.
 
     Attributes:
@@ -60,10 +60,15 @@ class DeclaredCall(NamedTuple):
         undo: the compensation with the same arguments, before which the result belongs.
     """
 
-    name: str
-    call: functools.partial[Any]
-    options: StepOptions
-    undo: functools.partial[Any] | None
+    # Type checkers take a `partial` among a class's fields for a descriptor, so this is no named tuple.
+    def __init__(
+        self,
+        name: str,
+        call: functools.partial[Any],
+        options: StepOptions,
+        undo: functools.partial[Any] | None,
+    ) -> None:
+        self.name, self.call, self.options, self.undo = name, call, options, undo
 
 
 def definition_of(function: Any) -> StepDefinition | None:

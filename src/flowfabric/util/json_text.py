@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 DEPTH_MAX: Final = 1_000
-"""The deepest nesting of JSON that is given as text. Python 3.11 cannot decode more; later versions can."""
+"""The deepest nesting of JSON that is given as text."""
 GROWTH_MAX: Final = 8
 """The factor by which indentation may lengthen a text. Unbounded, the factor is the depth of the nesting."""
 _SHORT_CHARS: Final = 128

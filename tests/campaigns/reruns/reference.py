@@ -5,30 +5,11 @@ Comparing runs with each other misses a fault that they share. This run shows wh
 
 import asyncio
 import inspect
-import sys
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from types import SimpleNamespace
 
 HOUR_S = 0.03
 """How long an hour of ``task.sleep`` takes, which is longer than the programs' pauses."""
-
-
-class TaskGroup(asyncio.TaskGroup):
-    """Withdraws the cancellation of its parent, which Python before 3.13 forgets if a task fails at the exit.
-
-    An enclosing ``asyncio.timeout`` would then raise ``CancelledError``. Handlers get the same correction.
-    """
-
-    async def __aexit__(self, *error):
-        was_requested = self._parent_cancel_requested
-        try:
-            return await super().__aexit__(*error)
-        finally:
-            if sys.version_info < (3, 13) and self._parent_cancel_requested and not was_requested:
-                self._parent_task.uncancel()
-
-
-ASYNCIO = SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup})
 
 
 class TrivialTask:

@@ -32,7 +32,7 @@ from flowfabric.contracts import ExplainExecutionArgs, ReadJournalArgs
 from flowfabric.reruns.branches import current_branch, is_inside_step
 from flowfabric.testing import simulate
 from flowfabric.testing.simulation.crashes import current_worker
-from tests.campaigns.reruns.reference import ASYNCIO, TrivialSyncTask, TrivialTask
+from tests.campaigns.reruns.reference import TrivialSyncTask, TrivialTask
 from tests.support.caches import cache_options
 from tests.support.untyped import ROW
 
@@ -118,7 +118,6 @@ class Trial:
     async def compare_with_plain_asyncio(self):
         plain = Trial(dataclasses.replace(self.program, disturbance="nothing"))
         with plain.running(TrivialSyncTask() if self.program.is_plain else TrivialTask()) as names:
-            names["asyncio"] = ASYNCIO
             await (asyncio.to_thread(names["main"], ".") if self.program.is_plain else names["main"]("."))
         for key, expected in list(plain.values.items()):
             shown = self.values.get(key, expected)

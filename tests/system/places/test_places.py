@@ -114,12 +114,12 @@ async def test_eight_workers_use_every_place_and_no_more_through_kills_and_cance
         assert not site.entries(customer, number=waiter)
 
     # No holder ends by itself, so a place that is not passed on stays empty.
-    await asyncio.gather(*map(site.expect_holders, queues, queues.values()))
+    await asyncio.gather(*map(site.expect_holders, queues, queues.values(), strict=True))
     for turn in range(ROUNDS):
         # One kill hits a run that is then cancelled, and one a run that completes. No run lasts for both.
         if turn % 2 == 0:
             site.replace_worker(site.entries("busy", number=queues["busy"][turn // 2])[-1])
-        await asyncio.gather(*map(end_two_holders_and_a_waiter, queues, queues.values()))
+        await asyncio.gather(*map(end_two_holders_and_a_waiter, queues, queues.values(), strict=True))
 
     # The rest run freely, so that cancellations and a kill meet places that are being passed on.
     for key in runs:

@@ -12,7 +12,7 @@ import traceback
 from contextlib import nullcontext, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.cli.debugger import open_debugger
 from flowfabric.cli.exits import OK, REFUSED, USAGE, UsageError
@@ -152,12 +152,13 @@ async def _follow(app: FlowFabric, recording: Recording, arguments: Namespace) -
 def _ending(stop: Stop, attempt: LatestAttempt) -> dict[str, Any]:
     view, finding = attempt.recording.run, stop.finding
     frames = traceback.format_exception(stop.error) if stop.error else traceback.format_tb(stop.stack)
+    function = cast("partial[Any] | None", stop.function)
     return {
         "ending": stop.kind,
         "result": _repr(stop.value) if stop.kind == "returned" else None,
         "open_calls": [call._asdict() for call in stop.calls],
-        "function": stop.function and _function_text(stop.function),
-        "arguments": _arguments(stop.function) if stop.function else {},
+        "function": function and _function_text(function),
+        "arguments": _arguments(function) if function else {},
         "traceback": mask("".join(frames)),
         "new_exception": mask(describe(stop.error)) if stop.error and stop.is_new_error else None,
         "stored_result": payload_text(view.result, view.result_encoding) if attempt.has_returned else None,

@@ -124,7 +124,7 @@ def _with_edit(sent: Any, shown: Any, edit: Any, *, keeps_unshown: bool) -> Any:
                 merged[key] = value
         return merged
     if all(isinstance(one, list) for one in (sent, shown, edit)) and len(sent) == len(shown) == len(edit):
-        return list(map(merge, sent, shown, edit))
+        return list(map(merge, sent, shown, edit, strict=True))
     return edit
 
 
@@ -133,7 +133,7 @@ def _is_same(one: Any, other: Any) -> bool:
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(_is_same, one, other, strict=True))
     return bool(one == other) and isinstance(one, bool) == isinstance(other, bool)
 
 

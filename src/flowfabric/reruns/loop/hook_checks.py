@@ -9,7 +9,6 @@ import asyncio
 import logging
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns import dropped_coroutines
@@ -142,25 +141,6 @@ async def _has_as_completed(root: Branch, gate: Gate) -> bool:
     return completed == [future.result()[0] for future in done] == list(numbers)
 
 
-class _Failure(BaseException):
-    """The failure of a check's task. Error trackers report every ``Exception`` that ends a task."""
-
-
-async def _has_groups(root: Branch, gate: Gate) -> bool:
-    async def fail() -> None:
-        await asyncio.sleep(0)  # An eager task would fail before its group is exiting.
-        raise _Failure
-
-    async def count_cancellations() -> int:
-        with suppress(BaseExceptionGroup):
-            async with asyncio.TaskGroup() as group:
-                _ = group.create_task(fail())
-        task = asyncio.current_task()
-        return 1 if task is None else task.cancelling()
-
-    return not (await asyncio.gather(count_cancellations()))[0]
-
-
 class _Unstarted(ThreadPoolExecutor):
     """An executor that starts no thread."""
 
@@ -234,7 +214,6 @@ CHECKS: Final = {
     "timers": _has_timers,
     "timeouts": _has_timeouts,
     "as_completed": _has_as_completed,
-    "task groups": _has_groups,
     "threads": _has_threads,
     "semaphores": _has_semaphores,
     "shield": _has_shield,

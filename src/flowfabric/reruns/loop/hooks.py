@@ -8,7 +8,6 @@
 | ``timeouts`` | ``Timeout.reschedule`` sets a timer even for a deadline in the past |
 | ``as_completed`` | ``as_completed`` and ``wait`` use the order of creation, not of addresses |
 | ``anyio`` | an AnyIO scope sets a timer even for a deadline in the past |
-| ``task groups`` | before Python 3.13, a failed ``TaskGroup`` undoes the cancellation of its parent task |
 | ``threads`` | ``loop.run_in_executor`` gives its threads the tenant, and tracks them past a cancellation |
 
 ``hook_checks`` tests each hook on the running loop, and a hook that fails its test is removed.
@@ -18,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import sys
 import threading
 import warnings
 from collections import Counter
@@ -72,8 +70,6 @@ def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
             _patch("as_completed", asyncio.tasks, "set", set_in_order)
             _patch("await", warnings, dropped_coroutines.HOOK, dropped_coroutines.note_dropped)
             dropped_coroutines.watch_collector()
-            if sys.version_info < (3, 13):
-                _patch("task groups", asyncio.TaskGroup, "_on_task_done", _on_task_done)
         if loop not in _installed:
             _installed[loop] = LoopHooks(loop)
         _users[loop] += 1
@@ -232,9 +228,6 @@ def _gating(
         if kind == SLEEP and gate.timers.spent_pauses and gate.timers.is_pause_spent(branch.path):
             when, delay_s = when - delay_s, 0
         owners = (getattr(callback, "__self__", None), *args[:1])
-        # Before Python 3.13, `as_completed` keeps its timeout state in a closure.
-        if getattr(callback, "__qualname__", "").startswith("as_completed."):
-            owners += tuple(cell.cell_contents for cell in callback.__closure__)
         fire = partial(_fire, loop, kind, context or copy_context(), callback, *args)
         timer = Timer(kind, branch, delay_s, fire, owners)
         if not gate.add_timer(timer):
@@ -294,21 +287,6 @@ def _anyio_timeout(self: Any) -> None:
             self._timeout_handle = branch.run.loop.call_at(max(deadline, 0), self._timeout)
             return
     _patches["anyio"].original(self)
-
-
-# Task groups
-
-
-def _on_task_done(self: Any, task: asyncio.Task[Any]) -> None:
-    """Uncancel the parent task of a ``TaskGroup`` that fails while it is exiting.
-
-    Otherwise the leftover cancellation request would make later timeouts misbehave.
-    """
-    was_requested = getattr(self, "_parent_cancel_requested", True)
-    _patches["task groups"].original(self, task)
-    with suppress(AttributeError):  # The start-up check then fails.
-        if active_branch.get() and not was_requested and self._exiting and self._parent_cancel_requested:
-            self._parent_task.uncancel()
 
 
 # Threads

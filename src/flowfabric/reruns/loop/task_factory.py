@@ -57,7 +57,7 @@ class BranchTaskFactory:
 
     def __init__(self, inner: Callable[..., Any] | None) -> None:
         self.inner = self._make = inner
-        if sys.version_info >= (3, 12) and inner is asyncio.eager_task_factory:
+        if inner is asyncio.eager_task_factory:
             self._make = asyncio.create_eager_task_factory(new_task)
 
     def __call__(
@@ -152,13 +152,12 @@ def _as_branch(
         creator = creator.f_back
     frame = getattr(named, "cr_frame", None)
     module = "" if frame is None else module_of(frame)
-    is_wait_for, caller_of_factory = False, creator
+    caller_of_factory = creator
     passed = tuple(one for one in wrappers if not (parent.framework and parent.framework(one)))
     while creator is not None and module_of(creator).startswith(("asyncio.", *passed)):
-        is_wait_for |= creator.f_code.co_name == "wait_for"
         creator = creator.f_back
     is_ours = module.startswith("flowfabric.")
-    if is_ours and not is_wait_for and creator and module_of(creator).startswith("flowfabric."):
+    if is_ours and creator and module_of(creator).startswith("flowfabric."):
         return None
 
     while creator is not None and module_of(creator).startswith(("asyncio.", "anyio.", *passed)):
@@ -176,10 +175,8 @@ def _as_branch(
         is_in_order &= not is_ours or module == "flowfabric.task.task"
         if is_in_order and not is_ours:
             path = parent.path_below(function)
-    # Two kinds of asyncio task get no branch path of their own. The first kind runs the awaitable of
-    # `wait_for`, and exists only on Python 3.11. The second kind runs a `Task` method, and belongs to the
-    # branch that called the method.
-    elif not (is_wait_for or module.startswith("flowfabric.task.")):
+    # An asyncio task that runs a `Task` method gets no path of its own, as it belongs to the calling branch.
+    elif not module.startswith("flowfabric.task."):
         # An asyncio task that is created in an event loop callback also has a reproducible order.
         is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
         if is_in_order:
@@ -187,7 +184,7 @@ def _as_branch(
             warn_of_predecessor(path, function)
     branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
     note_start(branch, named, caller_of_factory, passed)
-    return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)
+    return BranchCoroutine(coroutine, branch, is_concurrent=True)
 
 
 def _label(function: str, module: str, own_package: str) -> str:

@@ -10,7 +10,7 @@ import asyncio
 from contextvars import Context
 from typing import Any
 
-from flowfabric.reruns.awaits import awaited_lock, waiting_task
+from flowfabric.reruns.awaits import awaited_lock
 
 # ruff: noqa: SLF001 - these are asyncio's internals
 
@@ -29,7 +29,7 @@ def advance_permit(task: asyncio.Task[Any]) -> bool:
     if not is_enabled:
         return False
     semaphore: Any = awaited_lock(task)
-    waiter: Any = getattr(waiting_task(task), "_fut_waiter", None)
+    waiter: Any = getattr(task, "_fut_waiter", None)
     if not isinstance(semaphore, asyncio.Semaphore) or waiter not in (semaphore._waiters or ()):
         return False
     waiters: Any = semaphore._waiters

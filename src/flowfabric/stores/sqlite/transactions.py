@@ -60,9 +60,6 @@ SQLite drops the function when the connection is closed, which releases the lock
 _HAS_MOVED: Final = 20
 """SQLite's ``SQLITE_FCNTL_HAS_MOVED`` file control opcode."""
 
-_LEGACY: Final = -1
-"""The value of ``sqlite3.LEGACY_TRANSACTION_CONTROL``, which Python 3.11 does not define."""
-
 
 def borrowed_file(connection: object, path: str, clock: StoreClock) -> BorrowedFile | None:
     """Return a view of the store that works inside the transaction of the application's connection.
@@ -268,7 +265,7 @@ same id.
 
 def _begins_implicitly(connection: sqlite3.Connection) -> bool:
     """Return whether sqlite3 implicitly opens a transaction before the connection's first write."""
-    legacy = getattr(connection, "autocommit", _LEGACY) == _LEGACY
+    legacy = connection.autocommit == sqlite3.LEGACY_TRANSACTION_CONTROL
     return legacy and connection.isolation_level is not None
 
 

@@ -86,7 +86,7 @@ def _tls(settings: Settings) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=settings.ca_file)
         if settings.ca_file is not None:
-            # Python 3.13 and newer would reject a CA certificate without the key usage extension, which many
+            # Python would reject a CA certificate without the key usage extension, which many
             # private authorities omit.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if settings.cert_file is not None:

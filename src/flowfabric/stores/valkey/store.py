@@ -198,7 +198,7 @@ class ValkeyStore(PackedLog):
             return Loaded(now=now, rows=[])
         shards = [self._shards.all[number] for number in wanted] or [self._shards.home]
         parts = list(wanted.values()) or [[]]
-        loads = list(map(self._load_part, shards, parts))
+        loads = list(map(self._load_part, shards, parts, strict=True))
         replies = [await loads[0]] if len(loads) == 1 else await asyncio.gather(*loads)
         return Loaded(
             now=self._now(replies),
@@ -225,7 +225,9 @@ class ValkeyStore(PackedLog):
         replies = await self._read(home, call, *_clock_commands(home))
         member, values = replies[0]
         found = [*keys, *(prefix + member.decode() for prefix in prefixes if member)]
-        return Loaded(now=self._now([replies]), rows=list(map(records.loaded_row, found, values)))
+        return Loaded(
+            now=self._now([replies]), rows=list(map(records.loaded_row, found, values, strict=True))
+        )
 
     async def _load_part(self, shard: Keys, keys: list[Key]) -> list[Any]:
         """Read records from one shard, and then read the shard's clock. The clock must be read last."""

@@ -11,7 +11,7 @@ import logging
 from contextlib import suppress
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.codec.json_form import field_keys
 from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX
@@ -90,7 +90,11 @@ def repeat_change(
     def concerns_rollback() -> bool:
         """Return whether a compensation was registered after the step, or is given one of its values."""
         changed = {id(one) for one in _arguments(runtime, function) if not is_a(one, SCALARS)}
-        given = (id(value) for one in found.values() for value in _arguments(runtime, one.call))
+        given = (
+            id(value)
+            for one in found.values()
+            for value in _arguments(runtime, cast("partial[Any]", one.call))
+        )
         return len(found) > earlier_count or not changed.isdisjoint(given)
 
     lack = Lack(slip, call.gated, lambda: _digests(runtime, function) != recorded, concerns_rollback)

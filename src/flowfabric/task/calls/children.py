@@ -402,7 +402,7 @@ class Group:
         creations = await self._submissions.creations(
             runtime.leased, self._handler, self._inputs, self._options
         )
-        creations = list(map(with_input_digest, creations, self._inputs))
+        creations = list(map(with_input_digest, creations, self._inputs, strict=True))
         if runtime.matcher.correction is not None:
             await self._require_unmoved(runtime.matcher.correction, creations)
         limited_steps = [

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.ids import plain_text
@@ -113,7 +113,9 @@ async def _find(runtime: Runtime, journal_key: JournalKey, new: Compensation) ->
     if (entry := journal.get(journal_key, Role.COMPENSATION)) is None:
         return None
     if journal_key in compensations.inherited:
-        if await _is_unchanged(runtime, entry.fingerprint, new.digest, new.call):
+        if await _is_unchanged(
+            runtime, entry.fingerprint, new.digest, cast("functools.partial[Any]", new.call)
+        ):
             compensations.inherited.remove(journal_key)
         elif compensations.replay is None:
             runtime.leased.hold_back(

@@ -19,16 +19,12 @@ from flowfabric.task.calls.steps import run_step
 from flowfabric.task.listeners import is_handler
 
 if TYPE_CHECKING:
-    import typing_extensions
-
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
     from flowfabric.task.runtime import Runtime
 
-    # A restart fits the handler's result type. Checkers infer nothing from `-> None`, hence the default.
-    Result = typing_extensions.TypeVar("Result", default=None)
-else:
-    Result = TypeVar("Result")
+# A restart fits the handler's result type. Checkers infer nothing from `-> None`, hence the default.
+Result = TypeVar("Result", default=None)
 
 STEP: Final = "task.restart"
 NOT_RETURNED: Final = "The handler has not returned the value of task.restart. Put `return` before the call."

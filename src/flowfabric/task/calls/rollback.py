@@ -29,7 +29,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import asdict, replace
 
@@ -220,7 +220,15 @@ async def run_compensation(
     """Run a compensation as a step, with the context variables of its registration; see ``run_step``."""
     options = one.options if one.options.states_retries else dataclasses.replace(one.options, retries=RETRIES)
     invoke = None if is_async else run_branch_in_thread
-    step = run_step(runtime, undo_key, one.call, options, invoke=invoke, role=Role.UNDO, **fields)
+    step = run_step(
+        runtime,
+        undo_key,
+        cast("functools.partial[Any]", one.call),
+        options,
+        invoke=invoke,
+        role=Role.UNDO,
+        **fields,
+    )
     await WithVariables(step, one.variables)
 
 

@@ -5,7 +5,7 @@ The step would be recorded as done, although its writes are lost if the handler 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.frameworks.flask_contexts import flask_app
 from flowfabric.frameworks.flask_sessions import unsaved_writes
@@ -37,7 +37,10 @@ def refusing_unsaved(
         return try_once
     is_alone = not (call.branch.is_in_step or runtime.journal.root_log.gate.code.branches)
     assert call.function is not None
-    exempt, among = runtime.dependencies.values(), None if is_alone else _arguments_of(call.function)
+    exempt, among = (
+        runtime.dependencies.values(),
+        None if is_alone else _arguments_of(cast("functools.partial[Any]", call.function)),
+    )
     before = unsaved_writes(exempt, among)
 
     async def checked(function: functools.partial[Any], gate: Gate) -> Any:

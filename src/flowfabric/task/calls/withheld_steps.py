@@ -11,7 +11,7 @@ import dis
 import inspect
 import logging
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from flowfabric.contracts.journal import UndoneStep
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
@@ -78,7 +78,8 @@ def _steps_to_undo(runtime: Runtime, shielded: ShieldedSteps) -> list[JournalKey
 
     def effect_of(one: Compensation) -> object:
         # A digest knows a function by its name, which lambdas and the methods of several classes share.
-        call, code = one.call, getattr(one.call.func, "__code__", None)
+        call = cast("partial[Any]", one.call)
+        code = getattr(call.func, "__code__", None)
         if call.args and code is not None and _ignores_first_argument(call.func, code):
             call = partial(call.func, None, *call.args[1:], **call.keywords)
         return code, bound_digest(call, runtime.sources)

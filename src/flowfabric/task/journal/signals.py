@@ -24,14 +24,9 @@ from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:
-    import typing_extensions
-
     from flowfabric.contracts.journal import JournalEntry
 
-    # The default keeps a bare `ReceivedSignal` valid. `typing.TypeVar` takes one only from Python 3.13.
-    Payload = typing_extensions.TypeVar("Payload", default=Any)
-else:
-    Payload = TypeVar("Payload")
+Payload = TypeVar("Payload", default=Any)
 
 
 class SignalTimeout(TimeoutError):

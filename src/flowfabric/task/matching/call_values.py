@@ -251,7 +251,7 @@ class _Reader:
             self._spend(sum(sizes))
             cached, members = self._large.get(path), [*chain.from_iterable(column)]
             members += chain.from_iterable(map(dict.values, column)) if is_mapping else ()
-            if cached is None or cached[1] != sizes or not all(map(is_, cached[0], members)):
+            if cached is None or cached[1] != sizes or not all(map(is_, cached[0], members, strict=False)):
                 # It has limits of its own, so that the other values are the same with and without the cache.
                 cached = self._large[path] = (
                     members,

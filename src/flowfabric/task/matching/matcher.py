@@ -6,8 +6,8 @@ with ``before_running``. A first attempt without a failure builds none of its pa
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
@@ -220,4 +220,4 @@ class Matcher:
             self._journal.compensations.found | self._journal.compensations.unstored,
             self._sources(),
         )
-        return {key: bound_digest(one.call, sources) for key, one in reached.items()}
+        return {key: bound_digest(cast("partial[Any]", one.call), sources) for key, one in reached.items()}

@@ -297,7 +297,7 @@ class _Follower(ReadOnlyEngine):
             self._passed_failure = Stop(
                 "failed_step",
                 calls=[self._outcomes.of_open_call(call)],
-                function=call.function,
+                function=cast("partial[Any] | None", call.function),
                 stack=stack_of(call.branch),
                 context=self._open[call],
             )
@@ -434,7 +434,7 @@ class _Follower(ReadOnlyEngine):
         return Stop(
             "wait" if is_wait else "failed_step" if self._has_failed(first) else "next_call",
             calls=[outcomes.of_open_call(call) for call in calls],
-            function=first.function,
+            function=cast("partial[Any] | None", first.function),
             stack=stack_of(first.branch),
             context=self._open[first],
         )

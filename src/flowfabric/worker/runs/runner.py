@@ -115,10 +115,7 @@ class Runner:
         holds_misfits: bool = False,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
-        """The event loop.
-
-        It is cached at start-up, because looking it up takes a system call on Python 3.11.
-        """
+        """The event loop, once the worker has started."""
         self.warnings = current_log()
         self._carried = carried or CarriedVariables()
         self.cache = RunCache(cache_limits or CacheLimits())

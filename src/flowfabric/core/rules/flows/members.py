@@ -331,7 +331,7 @@ def list_flow_members(work: Work, args: ListFlowMembersArgs) -> ListFlowMembersP
     groups = read_graph(work, flow, EdgeGroup, ids)
     more = first + len(members) < flow.node_count
     return ListFlowMembersPage(
-        members=tuple(map(_member_info, members, executions, groups)),
+        members=tuple(map(_member_info, members, executions, groups, strict=True)),
         next_cursor=members[-1].position if more and members else None,
     )
 

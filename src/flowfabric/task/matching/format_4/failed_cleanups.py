@@ -151,7 +151,7 @@ class FailedCleanups:
         while count in self.marked.get(name, ()):
             count += 1
         first = self._first_hidden.setdefault(_kind(call), hidden)
-        if len(first) != len(hidden) or any(map(operator.is_not, first, hidden)):
+        if len(first) != len(hidden) or any(map(operator.is_not, first, hidden, strict=True)):
             self._with_other_objects.add(_kind(call))
         own, doubtful = self._wherever(call, count, is_reacting=is_reacting)
         if own is None:
