@@ -33,7 +33,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1 /p' Makefile | while read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
 	@echo
-	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, campaign, bench and demo.'
+	@echo '  PYTHON=python3.15 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, campaign, bench and demo.'
 
 demo: .demo-venv/.ready-$(PLACE) ## run the document review example
 	@PYTHONPATH="$$PWD/src" .demo-venv/bin/python examples/document_review/demo.py $(ARGS)
@@ -69,7 +69,7 @@ test-redis: $(READY) ## test the Valkey store on Redis (redis-server on the path
 test-typescript: $(READY) ## generate, type-check and run the TypeScript client; needs npm and its registry
 	@$(PY) -m pytest tests/project/examples/typescript_client.py $(ARGS)
 
-test-versions: $(READY) ## test the oldest and newest Python, servers and libraries; ARGS="--help" says what it needs
+test-versions: $(READY) ## test the oldest and newest servers and libraries; ARGS="--help" says what it needs
 	@$(TRY_UV)
 	@$(PY) -m tests.project.versions --jobs $(JOBS) $(ARGS)
 
@@ -130,8 +130,8 @@ clean: ## remove the environments, caches and build products
 
 # Creates the environment that holds the target, with the packages of the first prerequisite.
 define SET_UP
-$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	echo 'make: $(PYTHON) is older than Python 3.11 or missing; name another one: make PYTHON=python3.12' >&2; exit 1; }; \
+$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { \
+	echo 'make: $(PYTHON) is older than Python 3.15 or missing; name another one: make PYTHON=python3.15' >&2; exit 1; }; \
 echo "Setting up $(@D) from $< (packages listed: $$(grep -c '^[a-z]' $<))" \
 	&& $(PYTHON) -m venv --clear --without-pip $(@D) && $(INSTALL) $(@D) --require-hashes -r $< && touch $@
 endef

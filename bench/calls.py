@@ -17,7 +17,6 @@ from flowfabric import FlowFabric, Task
 
 JOBS, STEPS = 2_000, 10
 CEILINGS = {"plain job": 520, "step": 400}
-"""The ceilings apply to Python 3.11. Other versions inline other calls."""
 
 
 async def measure(url: str, *, jobs: int = JOBS) -> list[Figure]:
@@ -31,13 +30,12 @@ async def measure(url: str, *, jobs: int = JOBS) -> list[Figure]:
         stdout=asyncio.subprocess.PIPE,
     )
     counts = json.loads((await process.communicate())[0])
-    has_ceilings = sys.version_info[:2] == (3, 11)
     return [
         Figure(
             name=f"function calls for a {name}",
             value=count,
             unit="",
-            ceiling=ceiling if has_ceilings else None,
+            ceiling=ceiling,
         )
         for (name, ceiling), count in zip(CEILINGS.items(), counts, strict=True)
     ]

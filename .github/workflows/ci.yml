@@ -26,14 +26,17 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make check
       - run: make site
       - run: make dist
       - run: make demo
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus # has promtool
       - run: make test-alerts
-      - run: make test-typescript # uses the runner's Node.js
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - run: make test-typescript
 
   test:
     runs-on: ubuntu-24.04
@@ -41,7 +44,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -66,7 +69,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make demo
       - run: make test
 
@@ -80,7 +83,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install -r requirements/dev.txt
       - run: python -m pip install --no-deps -e .
       - run: python examples/document_review/demo.py
@@ -90,7 +93,7 @@ jobs:
   wine:
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm # has Wine 8
+      image: python:3.15-bookworm # has Wine 8
       options: --init --shm-size=1g
     timeout-minutes: 45
     steps:
@@ -111,10 +114,10 @@ jobs:
           fetch-depth: 0 # the releases are taken from the history
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make compat
 
-  # Debian 12 packages the oldest Python, PostgreSQL and Valkey that we support. The image adds the newest Python.
+  # Debian 12 packages the oldest PostgreSQL and Valkey that we support.
   versions:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
@@ -130,6 +133,6 @@ jobs:
         run: |
           sed -i 's/bookworm-updates/& bookworm-backports/' /etc/apt/sources.list.d/debian.sources
           apt-get update
-          apt-get install --yes python3.11-venv postgresql-15 valkey-server
+          apt-get install --yes postgresql-15 valkey-server
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make PYTHON=python3.11 test-versions
+      - run: make test-versions

@@ -1,4 +1,4 @@
-"""A Python handler that calls a JavaScript handler, whose worker connects over HTTP. Needs Node.js 18."""
+"""A Python handler that calls a JavaScript handler, whose worker connects over HTTP. Needs Node.js 26."""
 
 import asyncio
 import os

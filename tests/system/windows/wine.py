@@ -22,6 +22,8 @@ ENCODING = "cp1252"
 KEPT_VARIABLES = ("HOME", "PATH", "TERM", "USER")
 """Others, such as ``SSL_CERT_FILE``, name files that do not exist there."""
 ADDR_NO_RANDOMIZE = 0x0040000
+VERSION = "3.14"
+"""The newest Python for Windows that conda-forge has. The package itself requires 3.15."""
 
 
 def environment(**more):
@@ -71,7 +73,7 @@ def set_up():
             "win-64",
             "-c",
             "conda-forge",
-            "python=3.11",
+            f"python={VERSION}",
         )
     if not (PREFIX / "dosdevices" / "e:").is_symlink():
         _create_prefix()
@@ -94,7 +96,17 @@ def install_wheel():
     """Install the checkout's wheel into a virtual environment, with pip, as a user does."""
     wheel = _build_wheel()
     assert not run_python("-m", "venv", "--clear", "--without-pip", "--system-site-packages", ".windows/venv")
-    command = installed("python", "-m", "pip", "install", "-Iq", "--no-deps", "--no-index", "--no-compile")
+    command = installed(
+        "python",
+        "-m",
+        "pip",
+        "install",
+        "-Iq",
+        "--no-deps",
+        "--no-index",
+        "--no-compile",
+        "--ignore-requires-python",
+    )
     _run(*command, wheel.relative_to(ROOT), env=environment(), input=b"", capture_output=True)
 
 
@@ -159,7 +171,7 @@ def _install(*arguments):
         "--python-platform",
         "x86_64-pc-windows-msvc",
         "--python-version",
-        "3.11",
+        VERSION,
         "--only-binary",
         ":all:",
     )
