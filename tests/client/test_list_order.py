@@ -74,7 +74,9 @@ async def test_shards_that_read_the_clock_in_turn_do_not_reorder_a_list(ff, star
     assert len({(await run.view()).created_at for run in runs}) == 1
 
 
-async def test_a_list_is_still_spread_over_partitions(ff, started, sim):
+async def test_a_list_is_still_spread_over_partitions(ff, started, sim, monkeypatch):
+    # Partitions are drawn at random, so there must be many more draws than the partitions that are expected.
+    monkeypatch.setattr("flowfabric.engine.ids.STICKY_IDS", COUNT // 32)
     runs = await ff.submit_many("job", range(COUNT), lane="unserved")
     assert len({partition_of(run.execution_id) for run in runs}) >= 8
 

@@ -75,6 +75,9 @@ def set_up():
             "conda-forge",
             f"python={VERSION}",
         )
+    # Wine 8 aborts in CopyFile2 and in WMI queries. `shutil` and `platform` can do without them.
+    hiding = 'import sys, _winapi; vars(_winapi).pop("CopyFile2", None); sys.modules["_wmi"] = None\n'
+    (PACKAGES / "wine.pth").write_text(hiding, encoding="utf-8")
     if not (PREFIX / "dosdevices" / "e:").is_symlink():
         _create_prefix()
     pins = (ROOT / "requirements" / "dev.txt").read_text(encoding="utf-8")
