@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.branches import HeadroomWait
@@ -19,7 +20,7 @@ from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.waits import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterable
 
     from flowfabric.reruns.branches import Try
     from flowfabric.task.journal.journal import Journal
@@ -89,16 +90,13 @@ class Spending:
         else:
             self._overdrawn.add(current_try)
 
-    def must_stay(self) -> bool:
-        """Return whether the current code has made a paid call that a re-run would repeat."""
-        return not self._paid.isdisjoint((None, *current_tries()))
+    def must_stay(self, tries: Iterable[Try]) -> bool:
+        """Return whether a re-run would repeat a paid call of these tries, or of the code outside steps."""
+        return not self._paid.isdisjoint((None, *tries))
 
     async def wait_for(self, headroom: HeadroomWait, retry_at: int | None = None) -> None:
         """Wait until it is worth checking again whether a budget has the requested headroom."""
-        enclosing = (None, *current_tries())
-        wait = Wait(
-            headroom=headroom, retry_at=retry_at, must_stay=lambda: not self._paid.isdisjoint(enclosing)
-        )
+        wait = Wait(headroom=headroom, retry_at=retry_at, must_stay=partial(self.must_stay, current_tries()))
         await self._waits().until_over(wait)
         await self._journal.begin()
 

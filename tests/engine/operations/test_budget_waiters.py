@@ -214,3 +214,16 @@ async def test_a_call_inside_a_block_goes_before_earlier_waiters(sim):
     await submit_in_order(sim, "a", 200)
     await submit_in_order(sim, "bcd")
     assert await minutes(sim, 1) == ["bn"]
+
+
+@PERIODS
+async def test_runs_whose_worker_has_gone_keep_no_room_from_others(sim, period):
+    await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    await ff.submit_many(ask, [ask.bind("p")] * 20)
+    await sim.advance(1)
+    await ff.submit(ask_elsewhere)
+    await sim.settle()
+    without_ask = FlowFabric("memory://")
+    without_ask.handler(budgets=["model"], lane="other")(ask_elsewhere.function)
+    await sim.deploy(without_ask)
+    assert await minutes(sim, 1) == ["e"]

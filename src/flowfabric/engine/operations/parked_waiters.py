@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from flowfabric.core.explain.facts import Facts
 from flowfabric.core.explain.workers import capable_workers
-from flowfabric.core.indexes import WORKER_LANES, WORKERS, eligible_scope, index_scope
-from flowfabric.core.records import Budget, Lane, WorkerRegistration, budget_identity, lane_identity
+from flowfabric.core.indexes import WORKERS, eligible_scope
+from flowfabric.core.records import Budget, Lane, budget_identity, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.state import is_paused
-from flowfabric.engine.operations.lists import load_all, load_one, members
+from flowfabric.engine.operations.lists import load_one
+from flowfabric.engine.operations.slots import WORKERS_MAX, lane_workers
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution
     from flowfabric.stores.base import Store
-
-WORKERS_MAX: Final = 200
 
 
 class ParkedWaiters:
@@ -50,11 +49,9 @@ class ParkedWaiters:
         if lane is not None and lane.state in GIVES_NO_WORK:
             return True
         # The newest worker of the lane can usually run it.
-        scope, now = index_scope(namespace, execution.lane_id), await store.now()
+        now = await store.now()
         for limit in (1, WORKERS_MAX):
-            rows = await store.read_index(WORKER_LANES, scope, limit=limit, descending=True)
-            workers = await load_all(store, WorkerRegistration, members(rows))
-            live = tuple(worker for worker in workers if worker.expires_at > now)
+            live = await lane_workers(store, execution, now, limit)
             if capable_workers(Facts(execution=execution, now=now, workers=live)):
                 return False
         # While no worker runs at all, the room is of no use to others, and the backlog should stay asleep.

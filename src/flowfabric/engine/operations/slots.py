@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.records import Execution
     from flowfabric.engine.context import Context
+    from flowfabric.stores.base import Store
 
 WORKERS_MAX: Final = 200
 """The maximum number of a lane's workers that are examined to explain an execution's state."""
@@ -29,9 +30,16 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
     """Return the live workers that claim from the execution's lane."""
     if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
         return ()
+    return await lane_workers(engine.store, execution, now, WORKERS_MAX)
+
+
+async def lane_workers(
+    store: Store, execution: Execution, now: int, limit: int
+) -> tuple[WorkerRegistration, ...]:
+    """Return the live ones among the newest workers of an execution's lane, whatever its state."""
     scope = index_scope(execution.namespace, execution.lane_id)
-    rows = await engine.store.read_index(WORKER_LANES, scope, limit=WORKERS_MAX, descending=True)
-    workers = await load_all(engine.store, WorkerRegistration, members(rows))
+    rows = await store.read_index(WORKER_LANES, scope, limit=limit, descending=True)
+    workers = await load_all(store, WorkerRegistration, members(rows))
     return tuple(worker for worker in workers if worker.expires_at > now)
 
 

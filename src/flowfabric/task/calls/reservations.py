@@ -442,7 +442,7 @@ class ReserveBlock:
                         own_amounts=self._held_around(budget_id),
                         block_id=self.block_id,
                         enclosing_block_ids=tuple(one for one in open_block_ids() if one != self.block_id),
-                        keeps_worker=self._has_stayed or runtime.spending.must_stay(),
+                        keeps_worker=self._has_stayed or runtime.spending.must_stay(current_tries()),
                     )
                     sending = asyncio.create_task(runtime.leased.execute(command), name="flowfabric reserve")
                     # The `gather` keeps asyncio from logging a refusal that follows a cancellation.
