@@ -6,6 +6,7 @@ if it cannot judge.
 
 import argparse
 import json
+import multiprocessing
 import shutil
 import subprocess
 import sys
@@ -149,7 +150,8 @@ def main():
     shutil.rmtree(LOGS, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="flowfabric-releases-") as folder:
         versions = [check_out(release, Path(folder).resolve()) for release in releases()]
-        with ProcessPoolExecutor(options.jobs) as pool:
+        # Only a forked process has this module's functions, since no other imports a package's `__main__`.
+        with ProcessPoolExecutor(options.jobs, multiprocessing.get_context("fork")) as pool:
             verdicts = list(pool.map(judge, [one for one in checks(versions, options) if one[0] in parts]))
         if "programs" in parts:
             last = versions[-1]
