@@ -660,6 +660,8 @@ OTHERS: Final = {
         "which psycopg's async connections need on Windows."
     ),
     "DJANGO_SETTINGS_MODULE": "If set, commands that take an app and pool processes set Django up first.",
+    "SSL_CERT_FILE": "The file of trusted certificates, which `http_client` reads as httpx does.",
+    "SSL_CERT_DIR": "The same for a folder of certificates.",
     "PYTHONHASHSEED": "If set, `worker` and `debug` use it instead of the store's hash seed.",
     "PGUSER": "PostgreSQL's user, if the URL has none.",
     "PGPASSWORD": "PostgreSQL's password, if the URL has none.",
