@@ -58,6 +58,7 @@ def passes(extras: list[str], tests: list[str], folder: Path) -> bool:
     unneeded = (
         "flowfabric[",
         "axe-",
+        "celery",
         "google-genai",
         "groq",
         "import-linter",
