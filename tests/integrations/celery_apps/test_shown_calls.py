@@ -144,13 +144,16 @@ def test_a_message_is_shown_as_a_call(ff, charge, options, line):
     assert task_call(stored(ff, charge.apply_async(**options))).line() == line
 
 
-@pytest.mark.parametrize("rest", ["", "word " * 900])
+@pytest.mark.parametrize("rest", ["", "word " * 900], ids=["whole", "cut"])
 def test_arguments_that_a_signals_receiver_hides_are_not_shown(ff, charge, rest):
     def hide(headers, **_):
         headers["argsrepr"] = headers["argsrepr"].replace(SECRET, "***")
 
     signals.before_task_publish.connect(hide, weak=False)
-    assert task_call(stored(ff, charge.delay(SECRET, rest))).line().startswith("charge('***', '")
+    line = task_call(stored(ff, charge.delay(SECRET, rest))).line()
+    # Celery 5.5 does not close the bracket of a description that it cuts, so the opening one stays.
+    assert line.startswith(("charge('***', '", "charge(('***', '"))
+    assert SECRET not in line
 
 
 def test_every_screen_shows_the_call_without_its_hidden_arguments(ff, charge, shell):
