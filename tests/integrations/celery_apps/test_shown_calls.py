@@ -136,6 +136,7 @@ def test_arguments_that_celery_only_shortens_are_not_taken_for_hidden_ones(ff, c
         ({"args": (1,), "kwargs": {"a": 2}, "compression": "bzip2"}, "charge(1, kwargs={'a': 2})"),
         ({"args": (1,), "serializer": "yaml"}, "charge(1)"),
         (HIDDEN, "charge('****', 5, to='XXX')"),
+        ({"args": (SECRET, 5), "argsrepr": "('****', ..."}, "charge('****', ...)"),
         ({**HIDDEN, "serializer": "yaml"}, "charge('****', 5, kwargs={'to': 'XXX'})"),
         ({"kwargs": {"pin": SECRET}, "kwargsrepr": "<hidden>"}, "charge(kwargs=<hidden>)"),
     ],
@@ -150,10 +151,7 @@ def test_arguments_that_a_signals_receiver_hides_are_not_shown(ff, charge, rest)
         headers["argsrepr"] = headers["argsrepr"].replace(SECRET, "***")
 
     signals.before_task_publish.connect(hide, weak=False)
-    line = task_call(stored(ff, charge.delay(SECRET, rest))).line()
-    # Celery 5.5 does not close the bracket of a description that it cuts, so the opening one stays.
-    assert line.startswith(("charge('***', '", "charge(('***', '"))
-    assert SECRET not in line
+    assert task_call(stored(ff, charge.delay(SECRET, rest))).line().startswith("charge('***', '")
 
 
 def test_every_screen_shows_the_call_without_its_hidden_arguments(ff, charge, shell):

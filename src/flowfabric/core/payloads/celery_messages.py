@@ -117,7 +117,11 @@ class TaskCall(NamedTuple):
 
         yield from map(shown, self.values.get("args", ()))
         text = self.texts.get("args", "")
-        if text := text[1:-1].removesuffix(",") if text[:1] + text[-1:] in ("()", "[]") else text:
+        if text[:1] + text[-1:] in ("()", "[]"):
+            text = text[1:-1].removesuffix(",")
+        elif text.startswith(("(", "[")) and text.endswith("..."):  # A cut description may not be closed.
+            text = text[1:]
+        if text:
             yield text
         for name, value in self.values.get("kwargs", {}).items():
             yield shown(value, f"{name if name.isidentifier() else repr(name)}=")
