@@ -36,7 +36,7 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
 async def lane_workers(
     store: Store, execution: Execution, now: int, limit: int
 ) -> tuple[WorkerRegistration, ...]:
-    """Return the live ones among the newest workers of an execution's lane, whatever its state."""
+    """Return the unexpired workers among the newest ``limit`` registrations on an execution's lane."""
     scope = index_scope(execution.namespace, execution.lane_id)
     rows = await store.read_index(WORKER_LANES, scope, limit=limit, descending=True)
     workers = await load_all(store, WorkerRegistration, members(rows))
