@@ -126,6 +126,8 @@ async def main() -> None:
     """Work until a signal ends it."""
     if "--no-polls" in sys.argv:
         worker.SAFETY_POLL_MS = 3_600_000
+    # A heartbeat of the registration would change a store that a test expects to stay as it is.
+    worker.WORKER_TTL_MS = 600_000
     async with ff:
         tell("workers", f"ready {os.getpid()}")
         begun = time.process_time()
