@@ -15,14 +15,14 @@ LATENCY_S = 1.5
 SAMPLES_MIN = 5
 
 
-def plain_jobs(rig: Rig, count: int, seconds: float, pool: str | None = None) -> Row:
+def plain_jobs(rig: Rig, count: int, seconds: float, setup: tuple[str, ...] = ()) -> Row:
     """Drain so many jobs, of which the first tenth is a warm-up, then sample the latencies.
 
-    The systems of ``bench.systems.tasks`` need a ``pool``.
+    The systems of ``bench.systems.tasks`` need a ``setup``, which holds the arguments of their ``prepare``.
     """
     client, *workers = processes = rig.start_processes(3)
     for process in processes:
-        process.order("prepare", *([pool] if pool else []))
+        process.order("prepare", *setup)
     client.order("fill", count)
     order_all(workers, "background", "work")
 

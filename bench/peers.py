@@ -1,6 +1,7 @@
 """``python -m bench.peers``: FlowFabric beside other systems, on the same kind of store and in the same run.
 
 The names of stores stand for plain jobs on that store, and ``celery-POOL`` for Celery's tasks in that pool.
+``celery-10ms`` and ``celery-100ms`` are tasks of that duration in processes, with ``acks_late`` for ``-late``.
 ``celery-memory`` and ``celery-replacement`` compare what a worker and its processes cost in a Django project.
 """
 
@@ -35,14 +36,25 @@ class Comparison(NamedTuple):
 
 POSTGRES, SQLITE, VALKEY = StoreSetup("postgres"), StoreSetup("sqlite"), StoreSetup("valkey")
 SLOW_DISK = StoreSetup("postgres", is_remote=True, flush_ms=10)
-THREADS, PREFORK = partial(plain_jobs, pool="threads"), partial(plain_jobs, pool="prefork")
+THREADS, PREFORK = partial(plain_jobs, setup=("threads",)), partial(plain_jobs, setup=("prefork",))
+
+
+def _napping(task: str, acks: str, size: int, goal: float) -> Comparison:
+    workload = partial(plain_jobs, setup=("prefork", task, acks))
+    return Comparison(workload, VALKEY, size, {"celery": goal}, "tasks.")
+
+
 COMPARISONS = {
     "valkey": Comparison(plain_jobs, VALKEY, 8_000, {"dramatiq": 1.8, "taskiq": None}, ""),
     "valkey-sync": Comparison(plain_jobs, VALKEY, 8_000, {"dramatiq": None}, "", "sync_flowfabric"),
     "postgres": Comparison(plain_jobs, POSTGRES, 8_000, {"pgqueuer": 0.7, "dbos": None}, ""),
     "sqlite": Comparison(plain_jobs, SQLITE, 8_000, {"dbos": None}, ""),
-    "celery-threads": Comparison(THREADS, VALKEY, 8_000, {"celery": 1, "plain_flowfabric": None}, "tasks."),
-    "celery-prefork": Comparison(PREFORK, VALKEY, 8_000, {"celery": 1, "plain_flowfabric": None}, "tasks."),
+    "celery-threads": Comparison(THREADS, VALKEY, 8_000, {"celery": 1.5, "plain_flowfabric": None}, "tasks."),
+    "celery-prefork": Comparison(PREFORK, VALKEY, 8_000, {"celery": 0.6}, "tasks."),
+    "celery-10ms": _napping("10ms", "early", 3_000, 0.9),
+    "celery-10ms-late": _napping("10ms", "late", 3_000, 1),
+    "celery-100ms": _napping("100ms", "early", 600, 0.98),
+    "process": Comparison(PREFORK, VALKEY, 8_000, {"celery": 1.2}, "tasks.", "plain_flowfabric"),
     "celery-threads-sqlite": Comparison(THREADS, SQLITE, 8_000, {"plain_flowfabric": None}, "tasks."),
     "celery-prefork-sqlite": Comparison(PREFORK, SQLITE, 8_000, {"plain_flowfabric": None}, "tasks."),
     "celery-memory": Comparison(pool_memory, VALKEY, 400, {"celery": 0.7}, "tasks.", cost="memory"),
@@ -55,6 +67,12 @@ COMPARISONS = {
     ),
     "signal-loop": Comparison(workflows.signal_loop, POSTGRES, 1_000, {"dbos": 1.2, "dbos_async": None}),
     "polling-loop": Comparison(workflows.polling_loop, POSTGRES, 1_000, {"dbos": 0.55, "dbos_async": None}),
+    "sync-signal-loop": Comparison(
+        partial(workflows.signal_loop, kind="sync_signal_loop"), POSTGRES, 1_000, {"dbos": None}
+    ),
+    "sync-polling-loop": Comparison(
+        partial(workflows.polling_loop, kind="sync_polling_loop"), POSTGRES, 1_000, {"dbos": None}
+    ),
     "polling-stay": Comparison(
         partial(workflows.polling_loop, kind="polling_stay"),
         POSTGRES,

@@ -49,10 +49,10 @@ def ten_steps(rig: Rig, count: int, seconds: float, *, kind: str = "ten_steps") 
     return row
 
 
-def signal_loop(rig: Rig, turn: int, seconds: float) -> Row:
+def signal_loop(rig: Rig, turn: int, seconds: float, *, kind: str = "signal_loop") -> Row:
     """Measure the time from a signal to the next step, in a run that has taken so many turns."""
     client, workers = start_working(rig, WORKERS, poll_s=SLOW_POLL_S)
-    [run_id] = client.order("start", "signal_loop", [turn + SAMPLES])
+    [run_id] = client.order("start", kind, [turn + SAMPLES])
     for sent in range(1, turn + 1):
         client.order("send", run_id)
         if sent % SIGNALS_AHEAD == 0 or sent == turn:
@@ -68,7 +68,7 @@ def signal_loop(rig: Rig, turn: int, seconds: float) -> Row:
         "turn ms": median(latencies) * 1_000,
         "workers ms": (processes_s(workers) - workers_s) / SAMPLES * 1_000,
     }
-    require_completed(rig, client, "signal_loop", 1)
+    require_completed(rig, client, kind, 1)
     require_each_once(rig.marks.read("turn"), turn + SAMPLES)
     return row
 

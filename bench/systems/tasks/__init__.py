@@ -1,6 +1,7 @@
 """Plain jobs in a pool of threads or processes, as Celery runs them.
 
-A ``System`` here is one of plain jobs whose ``prepare(pool)`` takes a key of ``POOL_SIZES``.
+A ``System`` here is one of plain jobs whose ``prepare`` takes a key of ``POOL_SIZES``. For Celery's tasks it
+may also take the name of one in ``app``, and ``"late"`` for ``task_acks_late``.
 """
 
 from bench.systems import HANDLERS

@@ -1,7 +1,7 @@
 import sys
 
 from bench.systems.tasks import POOL_SIZES
-from bench.systems.tasks.app import app, job
+from bench.systems.tasks.app import app
 from flowfabric import FlowFabric
 from flowfabric.integrations.celery import attach
 
@@ -15,13 +15,14 @@ class System:
     def __init__(self, url):
         pass
 
-    async def prepare(self, pool):
-        app.conf.update(worker_pool=pool, worker_concurrency=POOL_SIZES[pool])
+    async def prepare(self, pool, task="job", acks="early"):
+        app.conf.update(worker_pool=pool, worker_concurrency=POOL_SIZES[pool], task_acks_late=acks == "late")
+        self.task = app.tasks[task]
         await ff.start()
 
     async def submit(self, payloads):
         for payload in payloads:
-            job.delay(payload)
+            self.task.delay(payload)
 
     async def work(self):
         await ff.worker().run()

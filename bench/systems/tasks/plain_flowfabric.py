@@ -1,4 +1,4 @@
-from bench.systems import handle
+from bench.systems import HANDLERS, handle
 from bench.systems.tasks import POOL_SIZES
 from flowfabric import FlowFabric
 
@@ -18,4 +18,4 @@ class System:
         await self.ff.submit_many(self.job, payloads)
 
     async def work(self):
-        await self.ff.worker(concurrency=self.size, processes=self.size).run()
+        await self.ff.worker(concurrency=HANDLERS, processes=self.size).run()

@@ -14,7 +14,12 @@ from bench.systems.workflows import POLL_PAUSE_S, STEPS, check_status, reply, sm
 QUEUE, VERSION = "workflows", "1"
 SUBMITTERS = 8
 STATUSES = {"completed": "SUCCESS", "failed": "ERROR"}
-SAME_AS = {"ten_sync_steps": "ten_steps", "polling_stay": "polling_loop"}
+SAME_AS = {
+    "ten_sync_steps": "ten_steps",
+    "sync_signal_loop": "signal_loop",
+    "sync_polling_loop": "polling_loop",
+    "polling_stay": "polling_loop",
+}
 """The workflows here are all sync, and all sleep on their worker."""
 
 _small_step, _reply, _check_status = (DBOS.step()(step) for step in (small_step, reply, check_status))

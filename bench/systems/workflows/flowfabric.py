@@ -47,6 +47,18 @@ async def polling_loop(task: Task, rounds: dict[str, int]) -> None:
         await task.sleep(POLL_PAUSE_S if number >= rounds["hurried"] else 0)
 
 
+def sync_signal_loop(task: SyncTask, turns: int) -> None:
+    for turn in range(turns):
+        task.wait_for_signal("say")
+        task.step("reply", reply, turn)
+
+
+def sync_polling_loop(task: SyncTask, rounds: dict[str, int]) -> None:
+    for number in range(rounds["total"]):
+        task.step("check", check_status, number)
+        task.sleep(POLL_PAUSE_S if number >= rounds["hurried"] else 0)
+
+
 async def nap(number: int) -> None:
     await asyncio.sleep(nap_s())
     mark("nap", number)
@@ -92,6 +104,8 @@ HANDLERS: tuple[Callable[..., Any], ...] = (
     ten_sync_steps,
     signal_loop,
     polling_loop,
+    sync_signal_loop,
+    sync_polling_loop,
     nap,
     nap_steps,
     nap_budget,
