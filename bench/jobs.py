@@ -1,6 +1,6 @@
 """The workload of plain jobs.
 
-Two worker processes drain a queue that was filled before. Then a third process submits and signals one at a
+Worker processes drain a queue that was filled before. Then another process submits and signals one at a
 time, while they are idle.
 """
 
@@ -15,12 +15,14 @@ LATENCY_S = 1.5
 SAMPLES_MIN = 5
 
 
-def plain_jobs(rig: Rig, count: int, seconds: float, setup: tuple[str, ...] = ()) -> Row:
+def plain_jobs(
+    rig: Rig, count: int, seconds: float, setup: tuple[object, ...] = (), worker_count: int = 2
+) -> Row:
     """Drain so many jobs, of which the first tenth is a warm-up, then sample the latencies.
 
     The systems of ``bench.systems.tasks`` need a ``setup``, which holds the arguments of their ``prepare``.
     """
-    client, *workers = processes = rig.start_processes(3)
+    client, *workers = processes = rig.start_processes(1 + worker_count)
     for process in processes:
         process.order("prepare", *setup)
     client.order("fill", count)

@@ -1,7 +1,7 @@
 """``python -m bench.peers``: FlowFabric beside other systems, on the same kind of store and in the same run.
 
 The names of stores stand for plain jobs on that store, and ``celery-POOL`` for Celery's tasks in that pool.
-``celery-10ms`` and ``celery-100ms`` are tasks of that duration in processes, with ``acks_late`` for ``-late``.
+``celery-10ms`` and ``celery-100ms`` are such tasks in a pool of eight; ``-late`` has ``acks_late``.
 ``celery-memory`` and ``celery-replacement`` compare what a worker and its processes cost in a Django project.
 """
 
@@ -18,6 +18,8 @@ from bench.report import report
 from bench.rig import StoreSetup
 from bench.rounds import Variant, Workload, add_options, compare, first
 from bench.scene import Figure
+from bench.systems import HANDLERS
+from bench.systems.tasks import PROCESSES
 
 
 class Comparison(NamedTuple):
@@ -36,11 +38,12 @@ class Comparison(NamedTuple):
 
 POSTGRES, SQLITE, VALKEY = StoreSetup("postgres"), StoreSetup("sqlite"), StoreSetup("valkey")
 SLOW_DISK = StoreSetup("postgres", is_remote=True, flush_ms=10)
-THREADS, PREFORK = partial(plain_jobs, setup=("threads",)), partial(plain_jobs, setup=("prefork",))
+THREADS = partial(plain_jobs, setup=("threads", HANDLERS))
+PREFORK = partial(plain_jobs, setup=("prefork", PROCESSES))
 
 
 def _napping(task: str, acks: str, size: int, goal: float) -> Comparison:
-    workload = partial(plain_jobs, setup=("prefork", task, acks))
+    workload = partial(plain_jobs, setup=("prefork", 2 * PROCESSES, task, acks), worker_count=1)
     return Comparison(workload, VALKEY, size, {"celery": goal}, "tasks.")
 
 

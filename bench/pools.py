@@ -14,11 +14,10 @@ from pathlib import Path
 from bench.rig import Process, Rig, processes_s, require
 from bench.rounds import Row
 from bench.scene import descendants
-from bench.systems.tasks import POOL_SIZES, broker_url
+from bench.systems.tasks import PROCESSES, broker_url
 from bench.workflows import require_each_once
 
 PROJECT = "bench.systems.tasks.project"
-PROCESSES = POOL_SIZES["prefork"]
 TASKS_PER_CHILD = 10
 IDLE_S = 0.3
 
@@ -47,7 +46,7 @@ def pool_replacement(rig: Rig, count: int, seconds: float) -> Row:
 def _ready_worker(rig: Rig, tasks_per_child: int | None = None) -> Iterator[tuple[Process, Process]]:
     """Yield a client, and a worker that has sent ``worker_ready``."""
     [client] = rig.start_processes(1)
-    client.order("prepare", "prefork")
+    client.order("prepare", "prefork", PROCESSES)
     settings = {
         "MARKS": rig.marks_path,
         "CELERY_BROKER_URL": broker_url(rig.url),

@@ -1,13 +1,11 @@
 """Plain jobs in a pool of threads or processes, as Celery runs them.
 
-A ``System`` here is one of plain jobs whose ``prepare`` takes a key of ``POOL_SIZES``. For Celery's tasks it
-may also take the name of one in ``app``, and ``"late"`` for ``task_acks_late``.
+A ``System`` here is one of plain jobs whose ``prepare`` takes Celery's name for a pool, and the pool's size.
+For Celery's tasks it may also take the name of one in ``app``, and ``"late"`` for ``task_acks_late``.
 """
 
-from bench.systems import HANDLERS
-
-POOL_SIZES = {"threads": HANDLERS, "prefork": 4}
-"""The number of jobs that each worker of every system runs at once, by Celery's name for the pool."""
+PROCESSES = 4
+"""The usual size of a pool of processes."""
 
 
 def broker_url(url: str) -> str:

@@ -1,6 +1,5 @@
 import sys
 
-from bench.systems.tasks import POOL_SIZES
 from bench.systems.tasks.app import app
 from flowfabric import FlowFabric
 from flowfabric.integrations.celery import attach
@@ -15,8 +14,8 @@ class System:
     def __init__(self, url):
         pass
 
-    async def prepare(self, pool, task="job", acks="early"):
-        app.conf.update(worker_pool=pool, worker_concurrency=POOL_SIZES[pool], task_acks_late=acks == "late")
+    async def prepare(self, pool, size, task="job", acks="early"):
+        app.conf.update(worker_pool=pool, worker_concurrency=size, task_acks_late=acks == "late")
         self.task = app.tasks[task]
         await ff.start()
 

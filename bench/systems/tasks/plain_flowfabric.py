@@ -1,5 +1,4 @@
 from bench.systems import HANDLERS, handle
-from bench.systems.tasks import POOL_SIZES
 from flowfabric import FlowFabric
 
 
@@ -9,8 +8,8 @@ class System:
     def __init__(self, url):
         self.ff = FlowFabric(url)
 
-    async def prepare(self, pool):
-        self.size = POOL_SIZES[pool]
+    async def prepare(self, pool, size):
+        self.size = size
         self.job = self.ff.handler(process=pool == "prefork")(handle)
         await self.ff.start()
 
