@@ -1,4 +1,4 @@
-"""The thread pool for codecs, lookups of host names, and handlers' calls of ``asyncio.to_thread``.
+"""The thread pool for codecs, lookups of host names, process pools, Celery's tasks and ``asyncio.to_thread``.
 
 ``ThreadPoolExecutor`` has one queue for all callers, never ends an idle thread, keeps the process from
 exiting while a call hangs, and stops working after a fork.
@@ -11,10 +11,12 @@ import itertools
 import threading
 from collections import deque
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from flowfabric.util.forks import after_fork, notice_fork
@@ -32,12 +34,19 @@ EXIT_CHECKS: Final = 25
 _pools: Final[WeakSet[ThreadPool]] = WeakSet()
 
 
+class _Call(NamedTuple):
+    """A function that reports its own outcome, and one that tells its caller that it will never run."""
+
+    run: Callable[[], object]
+    cancel: Callable[[], object]
+
+
 @dataclass
 class _Group:
     """The calls of one group that wait for a thread, and the number of threads that are assigned to it."""
 
     key: object
-    calls: deque[tuple[Future[Any], Callable[[], Any]]] = field(default_factory=deque)
+    calls: deque[_Call] = field(default_factory=deque)
     threads: int = 0
 
 
@@ -62,98 +71,133 @@ class ThreadPool:
 
     def reset(self) -> None:
         """Forget all threads and calls, as a forked child must."""
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
         self._groups: dict[object, _Group] = {}
-        self._unserved: deque[_Group] = deque()
-        """A group for each thread that has been assigned to it, but has not begun yet."""
         self._threads: set[threading.Thread] = set()
-        self._idle = 0
+        self._idle: dict[SimpleQueue[_Group | None], None] = {}
+        """The inboxes of the idle threads. The latest is used first, so that surplus threads end."""
 
     async def run(self, function: Callable[..., R], *args: Any, group: object = None) -> R:
         """Call a function in a thread, in the caller's context. Cancellation leaves the thread running."""
-        return await asyncio.wrap_future(self.submit(partial(copy_context().run, function, *args), group))
+        # `wrap_future(submit(...))` would do the same, at three times the cost.
+        loop, context = asyncio.get_running_loop(), copy_context()
+        future: asyncio.Future[R] = loop.create_future()
+
+        def report(method: Callable[[Any], object], value: object) -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(lambda: future.done() or method(value))
+
+        def run() -> None:
+            if not future.cancelled():
+                call = partial(context.run, function, *args)
+                _call(call, partial(report, future.set_result), partial(report, future.set_exception))
+
+        self.start(run, group, cancel=partial(report, future.cancel, None))
+        return await future
 
     def submit(self, call: Callable[[], R], key: object) -> Future[R]:
-        """Queue a call in the group with this key.
+        """Queue a call as ``start`` does, and return the future of its outcome."""
+        future: Future[R] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                _call(call, future.set_result, future.set_exception)
+
+        self.start(run, key, cancel=future.cancel)
+        return future
+
+    def start(
+        self, run: Callable[[], object], key: object = None, *, cancel: Callable[[], object] = lambda: None
+    ) -> None:
+        """Queue a function that never raises in the group with this key. ``close`` may cancel it instead.
 
         Raises:
             RuntimeError: the pool is closed, or the system allows no more threads. Nothing was queued.
         """
         notice_fork()
-        future: Future[R] = Future()
-        with self._changed:
+        with self._lock:
             if self._is_closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             group = self._groups.get(key) or _Group(key)
             if group.threads < self._threads_max:
-                if len(self._unserved) >= self._idle:
-                    # Free-threaded Python would give the thread its first caller's context for good.
-                    thread = threading.Thread(
-                        target=partial(Context().run, self._serve),
-                        name=self._name,
-                        daemon=not self._delays_exit,
-                    )
-                    thread.start()
-                    self._threads.add(thread)
+                (self._idle.popitem()[0] if self._idle else self._start_thread()).put(group)
                 group.threads += 1
-                self._unserved.append(group)
-                self._changed.notify()
             self._groups[key] = group
-            group.calls.append((future, call))
-        return future
+            group.calls.append(_Call(run, cancel))
 
     def close(self, *, waits: bool, cancels: bool) -> None:
         """Refuse further calls and end the idle threads. Optionally cancel queued calls, and wait for all."""
         notice_fork()
-        with self._changed:
+        cancelled: list[_Call] = []
+        with self._lock:
             self._is_closed = True
-            self._changed.notify_all()
-            queued = [future for group in self._groups.values() for future, _ in group.calls]
+            while self._idle:
+                self._idle.popitem()[0].put(None)
+            for group in self._groups.values() if cancels else ():
+                cancelled += group.calls
+                group.calls.clear()
             threads = list(self._threads)
-        for future in queued if cancels else ():
-            future.cancel()
+        for call in cancelled:
+            call.cancel()
         for thread in threads if waits else ():
             thread.join()
 
-    def _serve(self) -> None:
-        while group := self._next_group():
-            while self._serve_one(group):
-                pass
-            del group  # An idle thread must not keep a run in memory.
+    def _start_thread(self) -> SimpleQueue[_Group | None]:
+        inbox = SimpleQueue[_Group | None]()
+        # Free-threaded Python would give the thread its first caller's context for good.
+        thread = threading.Thread(
+            target=self._serve, args=[inbox], name=self._name, daemon=not self._delays_exit, context=Context()
+        )
+        thread.start()
+        self._threads.add(thread)
+        return inbox
 
-    def _next_group(self) -> _Group | None:
-        """Wait for a group that needs a thread. Return None if this thread is to end."""
-        with self._changed:
-            self._idle += 1
-            for _ in itertools.count() if self._is_lasting else range(EXIT_CHECKS):
-                is_woken = self._changed.wait_for(
-                    lambda: self._unserved or self._is_closed, IDLE_S / EXIT_CHECKS
-                )
-                if is_woken or not threading.main_thread().is_alive():
-                    break
-            self._idle -= 1
-            if self._unserved:
-                return self._unserved.popleft()
+    def _serve(self, inbox: SimpleQueue[_Group | None]) -> None:
+        while group := self._next_group(inbox):
+            while call := self._next_call(group, inbox):
+                call.run()
+            del group  # An idle thread must not keep a run in memory.
+        with self._lock:
             self._threads.discard(threading.current_thread())
+
+    def _next_group(self, inbox: SimpleQueue[_Group | None]) -> _Group | None:
+        """Wait for a group that needs a thread. Return None if this thread is to end."""
+        for _ in itertools.count() if self._is_lasting else range(EXIT_CHECKS):
+            try:
+                return inbox.get(timeout=IDLE_S / EXIT_CHECKS)
+            except Empty:
+                if not threading.main_thread().is_alive():
+                    break
+        with self._lock:
+            self._idle.pop(inbox, None)
+            return None if inbox.empty() else inbox.get()
+
+    def _next_call(self, group: _Group, inbox: SimpleQueue[_Group | None]) -> _Call | None:
+        """Return a group's next call. If it has none, leave the group and become idle."""
+        with self._lock:
+            if group.calls:
+                return group.calls.popleft()
+            group.threads -= 1
+            if not group.threads:
+                self._groups.pop(group.key, None)
+            if self._is_closed:
+                inbox.put(None)
+            else:
+                self._idle[inbox] = None
             return None
 
-    def _serve_one(self, group: _Group) -> bool:
-        """Make a group's next call, or leave the group and return False if it has none."""
-        with self._changed:
-            if not group.calls:
-                group.threads -= 1
-                if not group.threads:
-                    self._groups.pop(group.key, None)
-                return False
-            future, call = group.calls.popleft()
-        if future.set_running_or_notify_cancel():
-            try:
-                future.set_result(call())
-            except StopIteration:  # An asyncio future refuses it, and would never end.
-                future.set_exception(RuntimeError("the function raised StopIteration"))
-            except BaseException as error:  # noqa: BLE001 - raised in the caller
-                future.set_exception(error)
-        return True
+
+def _call(
+    call: Callable[[], R], succeed: Callable[[R], object], fail: Callable[[BaseException], object]
+) -> None:
+    try:
+        result = call()
+    except StopIteration:  # An asyncio future refuses it, and would never end.
+        fail(RuntimeError("the function raised StopIteration"))
+    except BaseException as error:  # noqa: BLE001 - raised in the caller
+        fail(error)
+    else:
+        succeed(result)
 
 
 def _reset_all() -> None:
