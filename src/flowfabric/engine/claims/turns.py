@@ -85,6 +85,9 @@ class Turns:
         """Schedule the work that other processes have announced."""
         self._has_rivals |= bool(notice.taken)
         self._note_workers(notice)
+        if notice.work == {} and not self._waiting and self._foreign is None:
+            self._planner.note_foreign_commit()  # A busy rival's commits mostly add no work.
+            return
         self._foreign = notice if self._foreign is None else self._foreign.merge(notice)
         self._changed.set()
 
