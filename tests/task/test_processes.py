@@ -54,6 +54,24 @@ async def test_a_process_that_dies_costs_one_attempt_and_each_try_is_shown(simul
 
 
 @pytest.mark.subprocess
+async def test_a_short_call_stores_its_usage_only_if_it_fails(ff, simulating):
+    @ff.handler
+    def work(task: SyncTask):
+        apart = task.with_options(process=True)
+        for _ in range(10):
+            apart.step("pid", os.getpid)
+        with pytest.raises(computing.TooLarge):
+            apart.step("refuse", computing.refuse)
+
+    async with simulating(ff) as sim:
+        await (run := await ff.submit(work)).result()
+        journal = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
+    measured = [entry.name.partition("[")[0] for entry in journal.entries if entry.process]
+    assert "refuse" in measured
+    assert measured.count("pid") < 5  # A stall may make one of them long.
+
+
+@pytest.mark.subprocess
 async def test_errors_arrive_as_they_were_raised_and_the_process_is_used_again(ff, simulating):
     @ff.handler
     def work(task: SyncTask):

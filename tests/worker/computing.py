@@ -35,7 +35,15 @@ def die_once(path: str) -> int:
     if not Path(path).exists():
         Path(path).touch()
         os.kill(os.getpid(), 9)
+    time.sleep(0.1)  # A shorter call reports no usage.
     return os.getpid()
+
+
+def note_and_wait(path: str) -> None:
+    """Note the start, and wait for a file if the name ends with a question mark."""
+    note(path)
+    while path.endswith("?") and not Path(path).with_name("go").exists():
+        time.sleep(0.005)
 
 
 def fail_with_a_cause():

@@ -12,7 +12,7 @@ import logging
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric.observability.logs import EscapedTracebacks, bound, bound_fields
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 _SCALARS: Final = (str, int, float, bool, type(None))
+_FORMATTER: Final = EscapedTracebacks()
 _repeated: Final[WeakSet[logging.Handler]] = WeakSet()
 
 
@@ -77,8 +78,7 @@ class SentRecord:
         return record
 
 
-@dataclass(frozen=True)
-class LogContext:
+class LogContext(NamedTuple):
     """The settings that make a pool process log as the worker would.
 
     Attributes:
@@ -116,7 +116,7 @@ class LogContext:
 class _Sender(logging.Handler):
     def __init__(self, send: Callable[[SentRecord], None]) -> None:
         super().__init__()
-        self.setFormatter(EscapedTracebacks())
+        self.setFormatter(_FORMATTER)
         self._send = send
         self._pid = os.getpid()
 

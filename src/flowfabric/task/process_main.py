@@ -7,8 +7,10 @@ import atexit
 import inspect
 import multiprocessing
 import os
+import struct
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -19,7 +21,7 @@ from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.frameworks import django
 from flowfabric.frameworks.sentry import fork_scopes
 from flowfabric.frameworks.telemetry import flush_telemetry
-from flowfabric.observability.process_logs import SentRecord
+from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.sync.contexts import isolated_context
 from flowfabric.reruns.tenants import ProcessTenant
 from flowfabric.task.process_pickling import SentError, dumps
@@ -36,16 +38,28 @@ POLL_S: Final = 0.2
 
 Waiting for the pipe to close is not enough, because a forked subprocess may keep the pipe open.
 """
+MEASURED_S: Final = 0.1
+"""The duration from which a call that succeeds reports its usage. Storing it costs more than a short call."""
 NAME: Final = "flowfabric"
 UNGUARDED_EXIT: Final = 117
 """The exit code of a process whose import of the main script has tried to start a pool process.
 
 It is none of the conventional codes, with which an application may exit for a missing setting.
 """
+LOADER: Final = 1
+TIMED: Final = 2
+MEASURED: Final = 4
+"""The flags of a request: it is a loader, the process reports the call's start, and it measures the call."""
+_HEADER: Final = struct.Struct("!BQ")
+
+
+def request_of(flags: int, function: bytes | memoryview, context: bytes | memoryview = b"") -> bytes:
+    """Return the request for a pickled function. A call also has a pickled context."""
+    return b"".join((_HEADER.pack(flags, len(function)), function, context))
 
 
 def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list[Callable[[], None]]) -> None:
-    """Serve requests until the worker exits or sends an empty one. One without a context is a loader."""
+    """Serve requests until the worker exits or sends an empty one."""
     platform.enter_pool_process(lifeline)
     PoolProcess.index = index
     vars(multiprocessing.current_process())["index"] = index  # Celery's applications read it there.
@@ -53,17 +67,18 @@ def serve(pipe: Connection, lifeline: Connection, index: int, preparations: list
     multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, args=[lifeline], daemon=True).start()
     with default_signals_in_children(), suppress(EOFError, OSError):
-        while request := pipe.recv_bytes():
-            if not (call_context := pipe.recv_bytes()):
-                pipe.send(_load(request, preparations))
+        while request := memoryview(pipe.recv_bytes()):
+            flags, size = _HEADER.unpack_from(request)
+            end = _HEADER.size + size
+            if flags & LOADER:
+                pipe.send(_load(request[_HEADER.size : end], preparations))
                 continue
-            platform.reset_peak_bytes()
-            began_s = platform.cpu_s()
+            meter = _Meter() if flags & MEASURED else None
             # The context variables that imports set must outlast the call, unlike those that the call sets.
-            function = _unpickled(request)
-            isolated_context().run(_answer, pipe, function, call_context, began_s)
+            function = _unpickled(request[_HEADER.size : end])
+            isolated_context().run(_answer, pipe, function, request[end:], flags, meter)
             PoolCall.is_running, PoolCall.step_key, ProcessTenant.name = False, None, None
-            del function  # Its arguments may be large.
+            del function, request  # The arguments may be large.
 
 
 def serve_forked(pipe: Connection, lifeline: Connection, index: int) -> None:
@@ -96,7 +111,7 @@ def _end_with_worker(lifeline: Connection) -> None:
     os._exit(1)
 
 
-def _load(loader: bytes, preparations: list[Callable[[], None]]) -> SentError | None:
+def _load(loader: memoryview, preparations: list[Callable[[], None]]) -> SentError | None:
     """Prepare the process, and run a loader. Return the error if either fails."""
     try:
         for prepare in preparations:
@@ -107,7 +122,7 @@ def _load(loader: bytes, preparations: list[Callable[[], None]]) -> SentError | 
     return None
 
 
-def _unpickled(request: bytes) -> partial[Any] | BaseException:
+def _unpickled(request: memoryview) -> partial[Any] | BaseException:
     try:
         function: partial[Any] = ForkingPickler.loads(request)
     except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
@@ -116,9 +131,13 @@ def _unpickled(request: bytes) -> partial[Any] | BaseException:
 
 
 def _answer(
-    pipe: Connection, function: partial[Any] | BaseException, call_context: bytes, began_s: float
+    pipe: Connection,
+    function: partial[Any] | BaseException,
+    call_context: memoryview,
+    flags: int,
+    meter: _Meter | None,
 ) -> None:
-    """Serve one call: report that it is starting, then send its log records, its waits and its outcome."""
+    """Serve one call: send its log records, its waits and its outcome."""
     sending, is_answered, pid = threading.RLock(), False, os.getpid()
 
     def send(message: SentRecord | bool) -> None:  # noqa: FBT001 - it is a message
@@ -139,21 +158,24 @@ def _answer(
                 logs, in_trace, carried, locale, PoolCall.step_key, ProcessTenant.name = context
                 PoolCall.is_running, PoolCall.report_wait = True, send
                 django.activate_locale(locale)
-                stack.enter_context(in_trace())
+                if in_trace is not None:
+                    stack.enter_context(in_trace())
                 for sent in carried:
                     sent.set()
             finally:
-                pipe.send(None)
-            with logs.applied(send):
+                if flags & TIMED:
+                    pipe.send(None)
+            with LogContext(*logs).applied(send):
                 stack.callback(django.close_connections)
                 value = function()
                 if inspect.iscoroutine(value):
                     stack.callback(django.close_async_connections)
                     value = asyncio.run(value)
             rule = "the result of a process must be picklable"
-            outcome = dumps((_usage(began_s), value, None), rule)
+            usage = meter.usage() if meter is not None and meter.has_run_long else None
+            outcome = dumps((usage, value, None), rule)
         except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
-            outcome = bytes(ForkingPickler.dumps((_usage(began_s), None, SentError.of(error))))
+            outcome = bytes(ForkingPickler.dumps((meter and meter.usage(), None, SentError.of(error))))
         with suppress(OSError, ValueError, AttributeError):  # stdout may be closed or missing
             sys.stdout.flush()
         with sending:
@@ -161,6 +183,17 @@ def _answer(
             pipe.send_bytes(outcome)
 
 
-def _usage(began_s: float) -> ProcessUsage:
-    cpu_ms = round((platform.cpu_s() - began_s) * 1_000)
-    return ProcessUsage(pid=os.getpid(), cpu_ms=cpu_ms, peak_bytes=platform.peak_bytes())
+class _Meter:
+    """The measurement of one call, which begins when it is created."""
+
+    def __init__(self) -> None:
+        platform.reset_peak_bytes()
+        self._began_at, self._began_s = time.monotonic(), platform.cpu_s()
+
+    @property
+    def has_run_long(self) -> bool:
+        return time.monotonic() - self._began_at >= MEASURED_S
+
+    def usage(self) -> ProcessUsage:
+        cpu_ms = round((platform.cpu_s() - self._began_s) * 1_000)
+        return ProcessUsage(pid=os.getpid(), cpu_ms=cpu_ms, peak_bytes=platform.peak_bytes())

@@ -55,6 +55,8 @@ class _Pickler(ForkingPickler):
         function = value.__func__ if type(value) is MethodType else value
         if inspect.isfunction(function) and function.__module__ in sys.modules:
             place = function.__module__, function.__qualname__
+            if vars(sys.modules[function.__module__]).get(function.__qualname__) is value:
+                return NotImplemented
             with suppress(AttributeError):
                 if _function_of_handler(*place) is value:
                     return _function_of_handler, place
@@ -69,12 +71,16 @@ class _Pickler(ForkingPickler):
         return NotImplemented
 
 
+def _imported(module: str) -> Any:
+    return sys.modules.get(module) or importlib.import_module(module)
+
+
 def _function_of_handler(module: str, name: str) -> Any:
-    return attrgetter(name)(importlib.import_module(module)).function
+    return attrgetter(name)(_imported(module)).function
 
 
 def _function_of_step(module: str, name: str) -> Any:
-    found = attrgetter(name)(importlib.import_module(module))
+    found = attrgetter(name)(_imported(module))
     declared = inspect.unwrap(getattr(found, "__func__", found), stop=definition_of)
     return None if (definition := definition_of(declared)) is None else definition.function
 

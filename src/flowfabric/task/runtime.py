@@ -136,7 +136,7 @@ class Runtime:
         self.tags = dict(claim.tags)
         self.idempotency_key = claim.idempotency_key
         self.budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
-        self._entries, self._deployment = entries, deployment
+        self._entries, self._deployment, self.tracing = entries, deployment, deployment.tracing
         self.root.gate = Gate(run, run.task if claim.rollback is None else None, self._open_journal)
         if entries:
             self._open_journal()

@@ -42,6 +42,7 @@ def test_values_have_their_form(app):
     assert trace.trace_ok_t._fields == ("retval", "info", "runtime", "retstr")
     assert amqp.task_message._fields == ("headers", "properties", "body", "sent_event")
     assert (app.conf.task_protocol, task.Task.Strategy) == (internals.PROTOCOL, internals.DEFAULT_STRATEGY)
+    assert task.Task.Request == internals.DEFAULT_REQUEST
     assert internals.error_of(internals.info_of(error := KeyError()))[0] is error
 
 

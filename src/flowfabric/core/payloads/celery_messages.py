@@ -66,6 +66,8 @@ class StoredMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     properties: dict[str, Any] = {}
     exchange: str = ""
     routing_key: str = ""
+    has_new_id: bool = False
+    """Whether Celery has drawn the task's id while sending, so that it cannot have been revoked before."""
 
 
 class _Report(msgspec.Struct, frozen=True):

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 PROTOCOL: Final = 2
 DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
+DEFAULT_REQUEST: Final = "celery.worker.request:Request"
 SENDS_CHORD_BODY: Final = ("on_chord_part_return", "unlock_chord")
 """The functions that send a chord's body, and store its failure instead of raising if they cannot."""
 CHORD_UNLOCK: Final = "celery.chord_unlock"
@@ -293,6 +294,13 @@ def error_of(info: Any) -> tuple[BaseException, str]:
 
     error = info.exception
     return error.exc if isinstance(error, ExceptionWithTraceback) else error, info.traceback
+
+
+def is_plain(app: Any, message: Message) -> bool:
+    """Return whether receiving a message calls no request class, receiver or decoder of the application."""
+    task = app.tasks.get(message.headers["task"])
+    is_celerys = task is not None and task.Request == DEFAULT_REQUEST and not signals.task_received.receivers
+    return is_celerys and message.is_plain_json
 
 
 class Delivery:

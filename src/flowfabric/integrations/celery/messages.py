@@ -18,14 +18,22 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
 
 _PICKLE: Final = "application/x-python-serialize"
+_TYPE_MARK: Final = "__type__"
 
 
 class Message(StoredMessage, frozen=True, kw_only=True, omit_defaults=True):
     """A Celery message. Send it with the task's ``delay``, or with ``send_task``."""
 
+    @property
+    def is_plain_json(self) -> bool:
+        """Whether the body is JSON, and the message has none of the types that Celery's JSON preserves."""
+        is_json = self.content_type == "application/json" and not self.is_base64
+        return is_json and _TYPE_MARK not in self.body and _TYPE_MARK not in _json_of(self.headers)
+
     def decoded_headers(self) -> dict[str, Any]:
         """Return the headers, with the dates and other types that Celery's JSON preserves."""
-        headers: dict[str, Any] = kombu_json.loads(json.dumps(self.headers))
+        text = _json_of(self.headers)
+        headers: dict[str, Any] = (kombu_json.loads if _TYPE_MARK in text else msgspec.json.decode)(text)
         return headers
 
     def data(self) -> str | bytes:
@@ -47,6 +55,10 @@ class Message(StoredMessage, frozen=True, kw_only=True, omit_defaults=True):
             return self
         texts = texts if self.body == earlier.body else dict.fromkeys(texts, MASK)
         return msgspec.structs.replace(self, properties=texts | self.properties)
+
+
+def _json_of(headers: dict[str, Any]) -> str:
+    return msgspec.json.encode(headers).decode()
 
 
 def message_of(
@@ -118,7 +130,8 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def retried(self, first: Message, message: Message, retry: int) -> Progress:
         """Return the progress for an attempt with another message."""
         old, new = msgspec.structs.asdict(first), msgspec.structs.asdict(message)
-        fields = {name: value for name, value in new.items() if name != "headers" and value != old[name]}
+        del new["headers"], new["has_new_id"]  # A worker of 0.2.0 could not apply the latter.
+        fields = {name: value for name, value in new.items() if value != old[name]}
         headers = {
             name: value for name, value in message.headers.items() if first.headers.get(name, ...) != value
         }

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
     from flowfabric.reruns.branches import BranchingRun
+    from flowfabric.util.threads import ThreadPool
 
 R = TypeVar("R")
 
@@ -54,6 +55,15 @@ async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
         BaseException: any exception that the function raises.
     """
     finished, _ = _start_thread(function, *args, name=name)
+    result: R = _result(await asyncio.shield(finished))
+    return result
+
+
+async def run_in_pool(pool: ThreadPool, function: Callable[..., R], *args: Any) -> R:
+    """Like ``run_in_thread``, but reuse a thread. That is only for code which keeps no thread-local state."""
+    job, finished = _job(isolated_context(), call_and_close, _in_current_locale(function), *args)
+    pool.start(job)
+    _count_as_running(finished)
     result: R = _result(await asyncio.shield(finished))
     return result
 
@@ -334,25 +344,34 @@ def _start_thread(
     function: Callable[..., Any], *args: Any, name: str
 ) -> tuple[asyncio.Future[_Outcome], int]:
     """Call a function in a thread, and return a future for the outcome and the thread's id."""
-    branch, shared = current_branch(), _handler_thread.get()
-    if (locale := active_locale()) is not None:
-        function = partial(_in_locale, locale, function)
+    shared, function = _handler_thread.get(), _in_current_locale(function)
     if shared is not None and not (shared.is_busy or shared.is_closed):
         finished, thread = shared.start(function, *args), shared.thread
     else:
         job, finished = _job(isolated_context(), call_and_close, function, *args)
         thread = threading.Thread(target=job, name=name, daemon=True)
         thread.start()
-    if branch is not None:
-        ended = branch.run.add_thread()
-        finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
+    _count_as_running(finished)
     assert thread.ident is not None
     return finished, thread.ident
 
 
-def _in_locale(locale: Locale, function: Callable[..., R], *args: Any) -> R:
-    activate_locale(locale)
-    return function(*args)
+def _count_as_running(finished: asyncio.Future[_Outcome]) -> None:
+    """Count a thread as the current run's until its call has finished, even if nothing awaits it any more."""
+    if (branch := current_branch()) is not None:
+        ended = branch.run.add_thread()
+        finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
+
+
+def _in_current_locale(function: Callable[..., R]) -> Callable[..., R]:
+    if (locale := active_locale()) is None:
+        return function
+
+    def call(*args: Any) -> R:
+        activate_locale(locale)
+        return function(*args)
+
+    return call
 
 
 def _job(

@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec.structs import replace
@@ -559,19 +559,22 @@ async def call_in_process(
     records_usage: bool = True,
 ) -> Any:
     """Run one try of a step, or a whole handler, in the worker's process pool, and record its usage."""
-    journal = runtime.journal
-    in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
+    leased, tracing = runtime.leased, runtime.tracing  # A handler's short call never builds the journal.
+    in_trace = None if tracing is None else tracing.for_process()
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
-    on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
-    pool, lease = runtime.processes(), journal.leased.lease
+    on_log = functools.partial(leased.keep_log, branch=None, step=journal_key if is_step else None)
+    pool, lease = runtime.processes(), leased.lease
     step_key = runtime.key_of(journal_key) if is_step else None
     call = functools.partial(pool.call, function, timeout_ms, in_trace, carried, on_log, step_key=step_key)
     kinds, wait = frozenset({lease.claim.execution_kind}), lease.pool_wait or PoolWait()
-    while (answer := await call(wait=wait, run=lease, kinds=kinds)).pause is not None:
+    while (
+        answer := await call(wait=wait, run=lease, kinds=kinds, is_measured=records_usage)
+    ).pause is not None:
         with wait.waiting():
             await _wait_or_hand_over(lease, answer.pause)
-    await journal.leased.report_pool_wait()
-    if records_usage:
+    await leased.report_pool_wait()
+    if records_usage and answer.usage is not None:
+        journal = runtime.journal
         usage_key = attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS))
         await journal.record_sleep(usage_key, Role.PROCESS, 0, process=answer.usage)
     if answer.error is not None:

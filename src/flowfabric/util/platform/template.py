@@ -19,6 +19,7 @@ import gc
 import logging
 import multiprocessing
 import os
+import select
 import signal
 import socket
 import threading
@@ -116,10 +117,13 @@ class ForkedProcess:
     def __init__(self, pid: int, status: Connection) -> None:
         self.pid, self._status = pid, status
         self.exitcode: int | None = None
+        self._polling = select.poll()  # The pipe's own ``poll`` costs ten times as much.
+        self._polling.register(status.fileno(), select.POLLIN)
 
     def is_alive(self) -> bool:
         """Return whether the process is running."""
-        self.join(0)
+        if self.exitcode is None and self._polling.poll(0):
+            self.join(0)
         return self.exitcode is None
 
     def join(self, timeout: float | None = None) -> None:
