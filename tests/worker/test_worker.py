@@ -292,7 +292,7 @@ async def test_work_claimed_while_the_worker_stopped_is_released_unstarted(app: 
     worker = app.worker()
     [lease] = await worker._claim(1)
     worker.stop()
-    worker._start([lease])
+    worker._accept([lease])
     await worker.run()
     assert (started, await run.state()) == ([], PublicState.WAITING)
 

@@ -123,6 +123,8 @@ class Handler(Generic[P, R]):
     """Whether a worker without a list of lanes serves this handler's. An extension may choose them itself."""
     slot_group = ""
     """A name that lets several handlers share one ``per_worker`` limit."""
+    is_prefetched = False
+    """Whether its runs may be claimed ahead of that limit, which must then be the size of a process pool."""
     spacing_s = 0.0
     """The least time between two of this handler's claims by one worker. It needs ``per_worker``."""
 

@@ -31,22 +31,27 @@ class ProcessPlaces:
 
     def __init__(self, size: int | None = None, freed: Callable[[], None] = lambda: None) -> None:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-        self._size = size or cores or 1
-        self._room = asyncio.Semaphore(self._size)
+        self.size = size or cores or 1
+        self._room = asyncio.Semaphore(self.size)
         self._freed = freed
         self._reserved: dict[object, asyncio.TimerHandle] = {}
         self._steps = 0
         """The number of steps that have a process or wait for one."""
         self._has_step_ended = False
 
-    def offer(self) -> int:
-        """Return how many runs that need a process the next claim may take.
+    @property
+    def is_full(self) -> bool:
+        """Whether every place is reserved for a run."""
+        return len(self._reserved) >= self.size
+
+    def offer(self, prefetched: int = 0) -> int:
+        """Return how many runs that need a process the next claim may take; see ``Prefetch.wanted``.
 
         After a step has ended, one run may join the steps that wait. They would otherwise pass the processes
         among themselves for as long as they keep coming.
         """
         has_turn, self._has_step_ended = self._has_step_ended, False
-        unreserved = self._size - len(self._reserved)
+        unreserved = self.size - len(self._reserved) + (min(prefetched, 0) if self._steps else prefetched)
         return max(unreserved - self._steps, int(has_turn and unreserved > 0))
 
     def reserve(self, run: object) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 STUCK: Final = "every slot is held by the code of stopped runs"
+EMPTY_S: Final = 0.1
+"""How long ``EmptyQueues`` trusts that no notice of new work was lost."""
 
 
 @dataclass
@@ -24,3 +27,23 @@ class ClaimState:
     """Since when the code of stopped runs has held every slot, on the monotonic clock, or None."""
     has_ended: bool = False
     """Whether the worker was told to stop."""
+
+
+class EmptyQueues(NamedTuple):
+    """A claim that has found nothing while a pool was full.
+
+    Each claim that fills a pool is followed by one for the other handlers, which seldom have work.
+
+    Attributes:
+        kinds: its kinds.
+        wakes: the number of the worker's notifications before it.
+        asked_at: the monotonic time at which it was sent.
+    """
+
+    kinds: frozenset[str] = frozenset()
+    wakes: int = 0
+    asked_at: float = 0.0
+
+    def answers(self, kinds: frozenset[str], wakes: int) -> bool:
+        """Return whether a claim for these kinds would find nothing either."""
+        return wakes == self.wakes and kinds == self.kinds and time.monotonic() - self.asked_at < EMPTY_S

@@ -2,7 +2,7 @@
 
 Each such handler, or group of handlers, has a pool of its own, and its runs hold a slot of that pool whenever
 they hold one of the worker's. Claims are narrowed to what fits, and to the handlers whose spacing has passed,
-so no run is claimed only to wait on the worker.
+so no run is claimed only to wait on the worker, except those that are prefetched.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import sys
 from contextlib import ExitStack
 from contextvars import Context
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.leases import ClaimBatchArgs
     from flowfabric.handlers import Handler
+    from flowfabric.worker.prefetch import Prefetch
 
 
 class HandlerSlots:
@@ -39,6 +41,8 @@ class HandlerSlots:
         self._changed = changed
         self._reserved = ExitStack()
         self._groups: dict[str, Slots] = {}
+        self._limits: list[tuple[Slots, str, frozenset[str]]] = []
+        """Each limit's pool, one of its kinds, and all of them. A kind with a spacing has its own limit."""
         self._spacings: dict[str, float] = {}
         self._resting: set[str] = set()
         """The kinds whose spacing has not passed since their last start."""
@@ -52,6 +56,10 @@ class HandlerSlots:
                 pool, group = Slots(handler.per_worker, self._changed), handler.slot_group
                 self.pools[kind] = self._groups.setdefault(group, pool) if group else pool
         self._spacings = {kind: one.spacing_s for kind, one in handlers.items() if one.spacing_s}
+        members: dict[tuple[Slots, str], set[str]] = {}
+        for kind, pool in self.pools.items():
+            members.setdefault((pool, kind if kind in self._spacings else ""), set()).add(kind)
+        self._limits = [(pool, min(kinds), frozenset(kinds)) for (pool, _), kinds in members.items()]
 
     def note_start(self, kind: str) -> None:
         """Leave a kind with a spacing out of the claims until that time has passed."""
@@ -64,31 +72,44 @@ class HandlerSlots:
             self._resting.add(kind)
             asyncio.get_running_loop().call_later(self._spacings[kind], end_rest, context=Context())
 
-    def reserve(self, claim: ClaimBatchArgs) -> ClaimBatchArgs:
+    def reserve(self, claim: ClaimBatchArgs, prefetches: Mapping[str, Prefetch]) -> ClaimBatchArgs:
         """Narrow a claim to the free slots of each pool, and keep those until ``release`` is called.
 
         A claim has one limit for some of its kinds, which the process pool uses too. So it gets the
         smallest, and may end while some of these kinds still have room.
         """
         self.release()
-        free = {kind: min(pool.free, claim.limit) for kind, pool in self.pools.items() if kind in claim.kinds}
-        for kind in self._spacings.keys() & free.keys():
-            free[kind] = 0 if kind in self._resting else min(free[kind], 1)
-        kinds = claim.kinds - {kind for kind, count in free.items() if count <= 0}
-        limits = dict.fromkeys(claim.process_kinds & kinds, claim.process_limit)
-        wanted: dict[Slots, int] = {}
-        for kind in free.keys() & kinds:
-            wanted[self.pools[kind]] = max(free[kind], wanted.get(self.pools[kind], 0))
-            if free[kind] < limits.get(kind, claim.limit):
-                limits[kind] = free[kind]
+        full, limited, wanted = list[frozenset[str]](), [claim.process_kinds], dict[Slots, int]()
+        smallest = claim.limit
+        for pool, kind, members in self._limits:
+            if members.isdisjoint(claim.kinds):
+                continue
+            most = int(kind not in self._resting) if kind in self._spacings else claim.limit
+            count = min(most, pool.free + (prefetches[kind].wanted if kind in prefetches else 0))
+            if count <= 0:
+                full.append(members)
+                continue
+            wanted[pool] = max(min(count, pool.free), wanted.get(pool, 0))
+            if count < claim.limit:
+                limited.append(members)
+                smallest = min(smallest, count)
         for pool, count in wanted.items():
             self._reserved.enter_context(pool.claiming(count))
-        smallest = min(limits.values(), default=claim.limit)
-        limit = smallest if limits.keys() == kinds else claim.limit
-        return replace(
-            claim, kinds=kinds, process_kinds=frozenset(limits), process_limit=smallest, limit=limit
-        )
+        kinds, limited_kinds = _narrowed(claim.kinds, tuple(full), tuple(limited))
+        if not claim.process_kinds.isdisjoint(kinds):
+            smallest = min(smallest, claim.process_limit)
+        limit = smallest if len(limited_kinds) == len(kinds) else claim.limit
+        return replace(claim, kinds=kinds, process_kinds=limited_kinds, process_limit=smallest, limit=limit)
 
     def release(self) -> None:
         """Give up the slots that were kept for a claim, once its runs have taken theirs."""
         self._reserved.close()
+
+
+@lru_cache(maxsize=64)
+def _narrowed(
+    kinds: frozenset[str], full: tuple[frozenset[str], ...], limited: tuple[frozenset[str], ...]
+) -> tuple[frozenset[str], frozenset[str]]:
+    """Return a claim's kinds, and the limited ones. The same objects return, so later caches hit fast."""
+    kinds = kinds.difference(*full)
+    return kinds, kinds & frozenset().union(*limited)

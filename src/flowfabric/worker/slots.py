@@ -37,6 +37,7 @@ class Slots:
         changed: a callback for when a slot becomes free.
 
     Attributes:
+        size: the number of slots.
         taken: the number of slots in use.
         lent: the number of handlers that have lent their slot while they wait for other executions.
         lingering_kinds: the number of taken slots that belong to threads whose handlers have ended, by kind.
@@ -45,7 +46,7 @@ class Slots:
     def __init__(self, size: int, changed: Callable[[], None]) -> None:
         self.lent = 0
         self.lingering_kinds = Counter[str]()
-        self._size = size
+        self.size = size
         self._changed = changed
         self.taken = 0
         self._claiming = 0
@@ -64,12 +65,12 @@ class Slots:
     @property
     def free(self) -> int:
         """The number of additional handlers that may start."""
-        return self._size - self.taken - self._claiming - len(self._returning)
+        return self.size - self.taken - self._claiming - len(self._returning)
 
     @property
     def is_full(self) -> bool:
         """Whether handlers use or wait for every slot. Claims in progress do not count."""
-        return self.taken + len(self._returning) >= self._size
+        return self.taken + len(self._returning) >= self.size
 
     @contextmanager
     def claiming(self, count: int) -> Iterator[None]:
@@ -83,7 +84,7 @@ class Slots:
 
     def resize(self, size: int) -> None:
         """Change the number of slots. Handlers keep the slots that they have."""
-        self._size = size
+        self.size = size
         self._return()
 
     def take(self, own: Slots | None = None, kind: str = "") -> Slot:
@@ -114,7 +115,7 @@ class Slots:
 
     def _return(self) -> None:
         """Give free slots to the handlers that lent their slot and are waiting to continue, oldest first."""
-        while self._returning and self.taken + self._claiming < self._size:
+        while self._returning and self.taken + self._claiming < self.size:
             waiter = self._returning.popleft()
             if not waiter.done():
                 self.taken += 1

@@ -14,7 +14,9 @@ import socket
 import time
 from collections import Counter
 from contextlib import AsyncExitStack, ExitStack, suppress
+from contextvars import copy_context
 from functools import partial
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
@@ -44,16 +46,18 @@ from flowfabric.task.process_failures import LoadFailures
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
-from flowfabric.worker.claims import STUCK, ClaimState
+from flowfabric.worker.claims import STUCK, ClaimState, EmptyQueues
 from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.earlier_workers import listed_in_session, warn_of_earlier_worker
 from flowfabric.worker.executor import install_executor
 from flowfabric.worker.extensions import WorkerParts
 from flowfabric.worker.handler_slots import HandlerSlots
 from flowfabric.worker.heartbeat import Heartbeat
+from flowfabric.worker.held_results import HeldResults
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.lifetime import IdleWatch, stop_at_time
 from flowfabric.worker.limits import Limits
+from flowfabric.worker.prefetch import Prefetch, Starter, prefetches_for
 from flowfabric.worker.registration import Registration
 from flowfabric.worker.release import release_of, source_digest_of, with_revisions
 from flowfabric.worker.runs.residents import CacheLimits
@@ -181,6 +185,10 @@ class Worker:
         InvalidInput: an option is invalid.
     """
 
+    _prefetch_of: Mapping[str, Prefetch] = MappingProxyType({})
+    _prefetches: frozenset[Prefetch] = frozenset()
+    _changes: Subscription | None = None
+
     def __init__(
         self,
         engine: AnyEngine,
@@ -266,6 +274,7 @@ class Worker:
         """
         self._handler_slots = HandlerSlots(self._handler_slot_freed)
         self._handler_slots.serve(handlers)
+        self._results, self._empty = HeldResults(), EmptyQueues()
         self._has_ended_early = False
         """Whether the latest claim has ended at the limit of a handler, and so may have left other work."""
         self._wake = asyncio.Event()
@@ -373,6 +382,8 @@ class Worker:
         self._stopping.set()
         self._wake.set()
         self._end_stays()
+        for prefetch in self._prefetches:
+            prefetch.close()
 
     async def run(self) -> None:
         """Claim and handle runs until ``stop`` is called or a limit is reached, then drain.
@@ -423,6 +434,9 @@ class Worker:
     async def _work(self) -> None:
         started_at = time.monotonic()
         await self._runner.start()  # A worker registers only once it can run handlers.
+        self._plan_prefetches()
+        if self._watches_timeouts:
+            self._runner.hold_result = self._hold_result
         deadline = self.deadline
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
@@ -468,7 +482,7 @@ class Worker:
             with self._engine.notifier.subscribe(
                 *topics, worker=self.instance_id, namespace=self._namespace, serves=serves
             ) as changes:
-                self._wake = changes.event
+                self._wake, self._changes, self._empty = changes.event, changes, EmptyQueues()
                 async with deadline.limit(lambda: deadline.claims_end_at, "the answer to a claim"):
                     while not self._stopping.is_set() and lanes == self.options.lanes:
                         if self._engine.is_outdated:
@@ -534,12 +548,16 @@ class Worker:
 
         Do nothing if the queues were empty at the last claim, since new work wakes the loop anyway.
         """
+        for prefetch in self._prefetches:
+            prefetch.note_room()
         if not self._queues_empty or self._stopping.is_set():
             self._wake.set()
 
     def _process_freed(self) -> None:
         """Wake the worker's main loop, whose last claim may have left out the kinds that need a process."""
         if self._claim_args.process_kinds:
+            for prefetch in self._prefetches:
+                prefetch.note_room()
             self._wake.set()
 
     def _handler_slot_freed(self) -> None:
@@ -560,9 +578,13 @@ class Worker:
                 try:
                     claimed = await self._claim(limit)
                     had_process = self._processes_left > 0
-                    self._start(claimed)
+                    self._accept(claimed)
                 finally:
                     self._handler_slots.release()
+            for prefetch in self._prefetches:
+                prefetch.start_waiting()
+            if not any(prefetch.has_waiting for prefetch in self._prefetches):
+                self._results.release()
             if limits.is_set:
                 limits.runs_left -= len(claimed)
                 self._stop_at_limit()
@@ -572,6 +594,14 @@ class Worker:
                 return
             if self._observer is not None and (has_filled_pool or self._free_slots() <= 0):
                 self._observer.at_capacity()
+
+    def _hold_result(self, lease: Lease) -> asyncio.Future[None] | None:
+        """Let the result of a pool's run wait for the next claim, if that is near."""
+        kind = lease.claim.execution_kind
+        if kind not in self._handler_slots.pools and kind not in self._claim_args.process_kinds:
+            return None
+        has_waiting = kind in self._prefetch_of and self._prefetch_of[kind].has_waiting
+        return self._results.hold() if has_waiting or self._claims.asked_at is not None else None
 
     def _stop_at_limit(self) -> None:
         if not self._claims.has_ended and (reached := self._limits.reached()):
@@ -615,12 +645,13 @@ class Worker:
                     if state.is_failing and self._heartbeat.has_missed_renewal():
                         await self._pause(self._heartbeat.beat_s)
                         continue
-                asked_at = state.asked_at = time.monotonic()
                 if self._handlers and self._handlers != self._served:
                     self._refresh_handlers()
-                command = self._next_claim(limit)
-                if not command.kinds:
+                command, wakes = self._next_claim(limit), self._changes.wakes if self._changes else 0
+                if not command.kinds or self._empty.answers(command.kinds, wakes):
                     return []
+                asked_at = state.asked_at = time.monotonic()
+                self._results.release()
                 try:
                     result = await self._engine.execute(command, namespace=self._namespace)
                 except Exception as error:
@@ -631,6 +662,8 @@ class Worker:
                 else:
                     state.has_succeeded, state.is_failing = True, False
                     state.claimed += len(result.claims)
+                    if not result.claims and len(command.kinds) < len(self._claim_args.kinds):
+                        self._empty = EmptyQueues(command.kinds, wakes, asked_at)
                     if self._handler_slots.pools:
                         limited = sum(one.execution_kind in command.process_kinds for one in result.claims)
                         self._has_ended_early = limited >= command.process_limit
@@ -653,9 +686,12 @@ class Worker:
                 command, kinds=kinds, process_kinds=command.process_kinds & kinds
             )
         if command.process_kinds:
-            self._processes_left = self._processes.offer()
+            prefetch = self._prefetch_of.get(next(iter(command.process_kinds)))
+            self._processes_left = self._processes.offer(0 if prefetch is None else prefetch.wanted)
             command = _within_processes(command, self._processes_left)
-        return self._handler_slots.reserve(command) if self._handler_slots.pools else command
+        return (
+            self._handler_slots.reserve(command, self._prefetch_of) if self._handler_slots.pools else command
+        )
 
     async def _pause(self, seconds: float) -> None:
         """Wait for the given time, or until the worker stops."""
@@ -675,31 +711,53 @@ class Worker:
             return not error.from_transport
         return isinstance(error, errors.StoreReplaced)
 
-    def _start(self, leases: list[Lease]) -> None:
-        """Start the handlers of newly claimed executions.
+    def _accept(self, leases: list[Lease]) -> None:
+        """Start the handlers of newly claimed executions, or let them wait for a process.
 
         Executions claimed during shutdown return to the queue without being started.
         """
         is_stopping, pools = self._stopping.is_set(), self._handler_slots.pools
         for lease in leases:
+            kind = lease.claim.execution_kind
+            if pools:
+                self._handler_slots.note_start(kind)
+            self._processes_left -= kind in self._claim_args.process_kinds
             if is_stopping:
                 lease.stop(Stop.HAND_OVER)
-            lease.watches_timeout = self._watches_timeouts
-            if self._stays and (sleep_ms := self._stays.get(lease.claim.execution_kind)):
-                self._allow_stay(lease, sleep_ms)
-            slot = self._slots.take(pools.get(lease.claim.execution_kind), lease.claim.execution_kind)
-            if pools:
-                self._handler_slots.note_start(lease.claim.execution_kind)
-            if needs_process := lease.claim.execution_kind in self._claim_args.process_kinds:
-                self._processes.reserve(lease)
-                self._processes_left -= 1
-            task = self._runner.run(lease, slot, self._ended)
-            self._running[task] = lease, slot
-            task.add_done_callback(self._finished)
-            if needs_process:
-                task.add_done_callback(lambda _, lease=lease: self._processes.release(lease))  # type: ignore[misc]
+            if kind in self._prefetch_of and not is_stopping:
+                self._prefetch_of[kind].add(lease)
+            else:
+                self._start(lease)
         if self._stays and not all(self._has_room(lease.claim.execution_kind) for lease in leases):
             self._end_stays()
+
+    def _start(self, lease: Lease) -> None:
+        kind, pools = lease.claim.execution_kind, self._handler_slots.pools
+        lease.watches_timeout = self._watches_timeouts
+        if self._stays and (sleep_ms := self._stays.get(kind)):
+            self._allow_stay(lease, sleep_ms)
+        slot = self._slots.take(pools.get(kind), kind)
+        if needs_process := kind in self._claim_args.process_kinds:
+            self._processes.reserve(lease)
+        task = self._runner.run(lease, slot, self._ended)
+        self._running[task] = lease, slot
+        task.add_done_callback(self._finished)
+        if needs_process:
+            task.add_done_callback(lambda _: self._processes.release(lease))
+        if kind in self._prefetch_of:
+            task.add_done_callback(partial(self._prefetch_of[kind].note_end, lease, time.monotonic()))
+
+    def _plan_prefetches(self) -> None:
+        """Choose the pools that prefetch. None does if its runs would count as run, or in a simulation."""
+        for prefetch in self._prefetches:
+            prefetch.close()
+        if self.options.max_runs is None and self._watches_timeouts:
+            starter = Starter(
+                lambda: self._slots.free > 0 and not self._claim_obstacle(), self._start, copy_context()
+            )
+            pools = self._handler_slots.pools
+            self._prefetch_of = prefetches_for(self._served, self._processes, pools, starter)
+            self._prefetches = frozenset(self._prefetch_of.values())
 
     def _allow_stay(self, lease: Lease, sleep_ms: int) -> None:
         if may_stay(lease.claim):
@@ -816,6 +874,7 @@ class Worker:
             lanes = tuple(sorted({*self.options.lanes, *typed}))
             self.options = msgspec.structs.replace(self.options, lanes=lanes)
         self._claim_args = self._make_claim_args()
+        self._plan_prefetches()
         self._registration.change(self._make_registration(), replaced)
         warn_of_earlier_worker(self._claims)
 

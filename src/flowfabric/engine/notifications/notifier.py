@@ -66,6 +66,7 @@ class Notifier:
         for topic in topics:
             for waiter in self._waiters.get(topic, ()):
                 waiter.is_informed = False
+                waiter.wakes += 1
                 waiter.waker.set()
 
     def publish_commit(self, commit: Commit) -> None:
@@ -103,6 +104,7 @@ class Notifier:
                     if index == LANES or subscription.serves is None or subscription.serves(scope)
                 ]
             for waiter in self._serving[scope]:
+                waiter.wakes += 1
                 waiter.waker.set()
 
     def publish_later(self, topic: str, delay_ms: int) -> None:
@@ -268,6 +270,8 @@ class Subscription:
         self.event = asyncio.Event()
         self.loop = running_loop()
         self.waker: Waker = self.event
+        self.wakes = 0
+        """The number of notifications so far. The subscriber may also set ``event`` itself."""
         self.serves: Callable[[str], bool] | None = None
         """An optional function that returns whether the subscriber serves a given queue.
 

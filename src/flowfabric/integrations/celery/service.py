@@ -76,6 +76,7 @@ class Service:
         # Tasks that are not moved are served too, because their runs may be left from an earlier setting.
         for task in app.tasks.values():
             self._register_task(task, size)
+        self._allow_prefetching()
         for entry in beat.entries_of(attachment) if attachment.options.beat else ():
             chore = {"priority": PRIORITY_MAX, "retries": CHORE_RETRIES}
             self._register(entry.name, entry.tick, lane=entry.lane, schedule=entry.when, **chore)
@@ -94,6 +95,22 @@ class Service:
         handler = self._register(task.name, deliver, lane=lane, quota=quota, **retries)
         handler.per_worker, handler.slot_group = size, "celery"
         handler.spacing_s = 1 / per_s if per_s and quota is None else 0
+
+    def _allow_prefetching(self) -> None:
+        """Let tasks be claimed ahead of the processes if all of them run again after a crash, at any rate.
+
+        Celery's own tasks do not count. Such a task is given back if it finds no process.
+        """
+        tasks, reruns = self._attachment.celery.tasks, self._attachment.options.rerun
+        may_wait = {
+            name: (reruns or bool(task.acks_late)) and not rate(task.rate_limit)
+            for name, task in tasks.items()
+        }
+        is_allowed = all(may_wait[name] for name in tasks if not name.startswith("celery."))
+        for name in tasks:
+            self._ff.handlers[name].is_prefetched = (
+                is_allowed and may_wait[name] and self._runs.pool.in_processes
+            )
 
     def _register(self, name: str, function: Callable[..., Any], **options: Any) -> Handler[..., Any]:
         """Return the handler with a name, which an earlier worker of this process may have registered."""

@@ -386,14 +386,14 @@ class LeasedEngine:
         return (await self.execute(ServerTimeArgs())).now_ms
 
     async def confirm(self) -> None:
-        """Renew a lease that may have expired, to confirm that it is still valid before new work starts.
+        """Renew a lease that may have expired or is stale, to confirm that it is valid before work starts.
 
         The renewal also informs the store when a handler starts to run alone in its process.
 
         Raises:
             LeaseLostInterrupt: another worker owns the execution.
         """
-        if self.lease.may_have_expired() or self.lease.alone:
+        if self.lease.may_have_expired() or self.lease.alone or self.lease.is_stale:
             asked_at = time.monotonic()
             await self.execute(self.lease.renewal())
             self.lease.keep(asked_at)

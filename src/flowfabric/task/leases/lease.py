@@ -64,6 +64,8 @@ if TYPE_CHECKING:
 LEASE_HOLDER: Final = "lease_holder"
 """The ``source`` of the commands that a worker sends under a lease."""
 
+FRESH_S: Final = 0.1
+"""How long after its claim a prefetched run may start without asking whether it has been cancelled."""
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
 CLEANUP_S: Final = 300.0
@@ -188,6 +190,7 @@ class Lease:
         is_waiting: whether this is a dry run of an execution that is in a wait, which may have no entry yet.
         result: the result and the lock's new state without codecs, if a final re-run compares them.
         alone: whether this execution is the only one running in the process.
+        is_stale: whether the run has waited for a process for more than ``FRESH_S`` before it started.
         has_compensations: whether the execution may need a rollback.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
         threads: the handler's threads that are still running, or None if the execution has no quota or lock.
@@ -220,7 +223,7 @@ class Lease:
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
-    is_rehearsal = is_waiting = precedes_retry = was_cancelled = has_run_ended = False
+    is_rehearsal = is_waiting = precedes_retry = was_cancelled = has_run_ended = is_stale = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
     paused_ms = unloaded_calls = 0

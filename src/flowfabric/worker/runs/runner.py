@@ -52,7 +52,7 @@ from flowfabric.worker.runs.rehearsal import rehearse
 from flowfabric.worker.runs.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from flowfabric.contracts.leases import ClaimedWork
@@ -116,6 +116,8 @@ class Runner:
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop, once the worker has started."""
+        self.hold_result: Callable[[Lease], Awaitable[None] | None] = lambda _: None
+        """A function that may delay the report of a run's result."""
         self.warnings = current_log()
         self._carried = carried or CarriedVariables()
         self.cache = RunCache(cache_limits or CacheLimits())
@@ -250,6 +252,8 @@ class Runner:
             slot.leave()
 
         try:
+            if type(outcome) is CompleteExecutionArgs and (held := self.hold_result(lease)) is not None:
+                await held
             if lease.left_steps is not None:
                 # The list only serves a warning, and the report meets the same error.
                 with suppress(errors.FlowFabricError, HeldBackInterrupt):
