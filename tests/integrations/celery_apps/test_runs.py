@@ -12,7 +12,7 @@ from celery.result import allow_join_result
 
 from flowfabric import FlowFabric, SyncTask, step, sync
 from flowfabric.codec import Encrypt
-from flowfabric.contracts import ClaimBatchArgs, DelayExecutionArgs, RevokeLeaseArgs
+from flowfabric.contracts import CancelExecutionArgs, ClaimBatchArgs, DelayExecutionArgs, RevokeLeaseArgs
 from flowfabric.integrations.celery import attach, runs, service
 from flowfabric.observability.metrics import Metrics
 from flowfabric.testing import simulate
@@ -206,6 +206,37 @@ def test_revoke_needs_no_worker_and_holds_for_later_messages(app, ff, did):
     with ff.worker():
         settled(ff)
     assert (did, [run.state() for run in runs_of(ff, result)]) == ([], ["cancelled"] * 2)
+
+
+def test_only_the_first_claim_of_a_new_id_reads_no_revocation(app, ff, did, monkeypatch):
+    attach(app, ff)
+    job, read, request_of = app.define(did.append), [], runs.request_of
+    monkeypatch.setattr(runs, "request_of", lambda *given: read.append(given[1:]) or request_of(*given))
+    new, chosen, revoked = job.delay(1), job.apply_async((2,), task_id="chosen"), job.delay(3)
+    revoked.revoke()
+    runs_of(ff, revoked)[0].replay()
+    with ff.worker():
+        settled(ff)
+    assert sorted(did) == [1, 2]
+    assert {task_id for task_id, reason in read if reason == "revoked"} == {chosen.id, revoked.id}
+    assert new.state == "SUCCESS"
+
+
+def test_revoke_cancels_no_run_that_a_worker_has_claimed(app, ff, monkeypatch):
+    attach(app, ff)
+    result, engine = app.send_task("job"), ff._app.engine
+    [run], execute = runs_of(ff, result), engine.execute
+
+    async def claim_first(command, **options):
+        if isinstance(command, CancelExecutionArgs) and command.execution_id == run.execution_id:
+            await execute(
+                ClaimBatchArgs(lanes=("celery",), worker_id="w", worker_instance_id="w", lease_ttl_ms=60_000)
+            )
+        return await execute(command, **options)
+
+    monkeypatch.setattr(engine, "execute", claim_first)
+    result.revoke()
+    assert (run.state(), result.state) == ("active", "PENDING")
 
 
 def test_revoke_leaves_a_finished_task_alone(app, ff, did):

@@ -14,7 +14,13 @@ pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow, pyte
 COMPARISONS = peers.COMPARISONS | scale.COMPARISONS
 SAME_AS_VALKEY = ("postgres", "sqlite", "celery-threads-sqlite", "celery-prefork-sqlite", "celery-100ms")
 SIZES = {"valkey": 20, "valkey-sync": 20, "celery-threads": 20, "celery-prefork": 20, "waiting-runs": 10}
-SIZES |= {"celery-10ms": 20, "celery-10ms-late": 20, "process": 20, "celery-memory": 600, "celery-replacement": 50}
+SIZES |= {
+    "celery-10ms": 20,
+    "celery-10ms-late": 20,
+    "process": 20,
+    "celery-memory": 600,
+    "celery-replacement": 50,
+}
 
 
 @pytest.mark.parametrize("name", [name for name in COMPARISONS if name not in SAME_AS_VALKEY])

@@ -42,6 +42,7 @@ _CANCELLERS: Final = {
     "lease_holder": " by its own worker",
     "operator_override": "",
     "overlap": " by a newer submission",
+    "revoke": "",
     "parent_cascade": " by its parent",
     "schedule": " by its schedule",
     "system_timeout": " after a timeout",

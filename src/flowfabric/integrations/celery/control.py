@@ -1,8 +1,10 @@
 """Remote control without a broker: ``revoke`` stores its request, and the other commands are refused.
 
-A revocation is a cancelled run whose idempotency key names the task's id. A worker looks for it before each
-start. It is stored before any run is cancelled, so a run that a worker claims meanwhile has not started, and
-only ``terminate`` can stop a running task.
+A revocation is a cancelled run whose idempotency key names the task's id. It is stored first, and then the
+runs that no worker has claimed are cancelled. Only ``terminate`` can stop a running task.
+
+A worker looks for a revocation before each start, except right after the first claim of a run whose id is
+new. Such a run is older than any revocation of it, which would therefore have cancelled it.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
@@ -23,17 +25,18 @@ from flowfabric import errors
 from flowfabric.client.submissions import Submissions
 from flowfabric.contracts import CancelExecutionArgs, FindRunArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.contracts.states import PublicState
 from flowfabric.core.payloads.celery_messages import ID_TAG
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
+from flowfabric.task.leases.lease import FRESH_S
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from flowfabric.client.runs import Run
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.integrations.celery.attachment import Attachment
 
@@ -45,6 +48,8 @@ EXPIRED: Final = "expired"
 """These three are Celery's reasons for a revocation, and those of the run's cancellation."""
 REQUEST_KIND: Final = "celery.revoke"
 IDS_AT_ONCE: Final = 50
+_SOURCE: Final = "revoke"
+"""The source of a revocation's cancellations. Unlike an operator's, they are refused for a claimed run."""
 _KILLING_SIGNALS: Final = (None, "TERM", "KILL", "SIGTERM", "SIGKILL", 9, 15)
 _deferred: Final[ContextVar[set[str] | None]] = ContextVar("flowfabric_celery_revoked", default=None)
 
@@ -118,22 +123,15 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
             )
             created = await engine.execute(replace(command, submitted_by=submitter_id))
             await engine.execute(CancelExecutionArgs(execution_id=created.execution_id, reason=reason))
-        is_running = False
-        async for run in app.runs(tags={ID_TAG: task_id}, state="open"):
-            with suppress(errors.ExecutionNotActive, errors.ExecutionNotFound):  # It has ended meanwhile.
-                view = await run.view()
-                if view.execution_kind.startswith(report_kind("")):
-                    continue
-                if view.public_state is PublicState.ACTIVE:
-                    is_running = True
-                else:
-                    await run.cancel(REVOKED)
-        if not is_running:
+        runs = app.runs(tags={ID_TAG: task_id}, state="open")
+        if all([await _cancel_unclaimed(engine, run) async for run in runs]):
             idle.add(task_id)
 
     async def revoke_all(engine: AnyEngine) -> None:
         for first in range(0, len(task_ids), IDS_AT_ONCE):
             await asyncio.gather(*(revoke_one(engine, one) for one in task_ids[first : first + IDS_AT_ONCE]))
+        if not idle.issuperset(task_ids):
+            await asyncio.sleep(FRESH_S)  # A prefetched task that starts later looks for its revocation.
 
     call_store(attachment.access, revoke_all)
     # Celery 5.6 revokes the body of a failed chord first, and expects to store its failure sooner.
@@ -142,6 +140,21 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
         return
     for task_id in idle:
         internals.mark_unstarted_as_revoked(attachment.celery, task_id)
+
+
+async def _cancel_unclaimed(engine: AnyEngine, run: Run[Any]) -> bool:
+    """Cancel a task's run, or return False if a worker has claimed it. A report of its end is left alone."""
+    try:
+        view = await run.view()
+        if not view.execution_kind.startswith(report_kind("")):
+            await engine.execute(
+                CancelExecutionArgs(execution_id=view.execution_id, reason=REVOKED, source=_SOURCE)
+            )
+    except errors.FenceRequired:
+        return False
+    except errors.ExecutionNotActive, errors.ExecutionNotFound:
+        pass  # It has ended meanwhile.
+    return True
 
 
 @contextmanager

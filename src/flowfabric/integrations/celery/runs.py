@@ -20,6 +20,7 @@ from flowfabric.contracts import (
     ReadExecutionStateArgs,
     WriteNotesArgs,
 )
+from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.states import AttemptType, PublicState
 from flowfabric.core.policies import EXPECTED_ERROR, REPORTED, SELF_REPORTED
@@ -68,7 +69,9 @@ class Runs:
         claim, progress = leased.lease.claim, Progress.of(leased.lease.claim)
         message = progress.applied(first)
         bind(celery_id=id_of(message))
-        await self._require_unrevoked(leased, message)
+        is_first = claim.lease_epoch == 1 and not claim.replay_count and FORKED_FROM_TAG not in claim.tags
+        if not (first.has_new_id and is_first) or leased.lease.is_stale:  # See `control`.
+            await self._require_unrevoked(leased, message)
         if progress.retry > claim.retry_count:
             delay_s = delay_s_of(message)
             raise Retry(

@@ -17,6 +17,8 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.executions import DeclaredPart
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.core.payloads.celery_messages import ID_TAG
 from flowfabric.integrations.celery import internals
@@ -39,6 +41,7 @@ _URGENT_END: Final = {
     **dict.fromkeys(("redis", "rediss", "sentinel", "valkey", "valkeys"), "low"),
     **dict.fromkeys(("amqp", "amqps", "pyamqp", "librabbitmq"), "high"),
 }
+_BINDING: Final = InputBinding(positional=("message",))
 _LOWEST_ON_REDIS: Final = 9
 _PRODUCER_OPTIONS: Final = ("retry", "declare", "timeout", "confirm_timeout")
 
@@ -69,6 +72,8 @@ class Held:
 held: Final[ContextVar[Held | None]] = ContextVar("flowfabric_celery_held", default=None)
 send_once: Final[ContextVar[str | None]] = ContextVar("flowfabric_celery_key", default=None)
 """An idempotency key for the message that is sent in this context."""
+_has_new_id: Final = ContextVar("flowfabric_celery_new_id", default=False)
+_TASK_ID_POSITION: Final = 4
 
 
 def install_sender(attachment: Attachment) -> None:
@@ -77,6 +82,7 @@ def install_sender(attachment: Attachment) -> None:
 
     @functools.wraps(app.send_task)
     def send_task(name: str, *args: Any, **options: Any) -> Any:
+        token = _has_new_id.set(len(args) <= _TASK_ID_POSITION and not options.get("task_id"))
         try:
             if attachment.is_moved(name):
                 require_supported(app)
@@ -86,6 +92,8 @@ def install_sender(attachment: Attachment) -> None:
             if (holding := held.get()) is not None and internals.is_inside(internals.SENDS_CHORD_BODY):
                 holding.unsent = f"The body {name} of its chord could not be sent: {summary(error)}"
             raise
+        finally:
+            _has_new_id.reset(token)
 
     app.send_task = send_task
     internals.name_main_tasks_alike(app)
@@ -144,6 +152,7 @@ def _publish(
     if (holding := held.get()) is not None and (holding.holds_all or holding.is_retry(message)):
         holding.messages.append(message)
         return
+    message = replace(message, has_new_id=_has_new_id.get())
     command, submitter_id = None, calling_run()
 
     async def submit(engine: AnyEngine) -> None:
@@ -193,7 +202,9 @@ async def creation_of(
             "idempotency_key": key,
         },
     )
-    return command
+    # A message needs no comparison with its handler's schema, neither here nor in the claim.
+    parts = tuple(part for part in command.declared_parts if part is not DeclaredPart.INPUT)
+    return replace(command, declared_parts=parts, input_binding=_BINDING)
 
 
 def id_of(message: Message) -> str:
