@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import logging
+import time
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from celery.exceptions import ImproperlyConfigured
@@ -17,10 +18,12 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.client.submissions import with_ascending_ids
 from flowfabric.contracts.executions import DeclaredPart
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.core.payloads.celery_messages import ID_TAG
+from flowfabric.engine.operations.registry import unwrap
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import Message, message_of, report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
@@ -42,6 +45,10 @@ _URGENT_END: Final = {
     **dict.fromkeys(("amqp", "amqps", "pyamqp", "librabbitmq"), "high"),
 }
 _BINDING: Final = InputBinding(positional=("message",))
+PAGE_MESSAGES: Final = 500
+PAGE_S: Final = 0.5
+"""The members of a group are stored once there are so many, or the next one comes so long after the first."""
+_SMALL_CHARS: Final = 16_384
 _LOWEST_ON_REDIS: Final = 9
 _PRODUCER_OPTIONS: Final = ("retry", "declare", "timeout", "confirm_timeout")
 
@@ -72,7 +79,9 @@ class Held:
 held: Final[ContextVar[Held | None]] = ContextVar("flowfabric_celery_held", default=None)
 send_once: Final[ContextVar[str | None]] = ContextVar("flowfabric_celery_key", default=None)
 """An idempotency key for the message that is sent in this context."""
-_has_new_id: Final = ContextVar("flowfabric_celery_new_id", default=False)
+_has_new_id: Final[ContextVar[bool | None]] = ContextVar("flowfabric_celery_new_id", default=None)
+"""Whether Celery draws the id of the message that is being sent, or None outside ``send_task``."""
+_page: Final[ContextVar[_Page | None]] = ContextVar("flowfabric_celery_page", default=None)
 _TASK_ID_POSITION: Final = 4
 
 
@@ -80,26 +89,52 @@ def install_sender(attachment: Attachment) -> None:
     """Let the app's ``send_task``, through which every message passes, submit runs for the moved tasks."""
     app = attachment.celery
 
+    @contextmanager
+    def producer_or_acquire(producer: Any = None) -> Iterator[Any]:
+        """Gather the members of a group, which Celery sends within one such block."""
+        with type(app).producer_or_acquire(app, producer) as acquired:
+            if _has_new_id.get() is not None:  # This is the block of one message.
+                yield acquired
+                return
+            if (outer := _page.get()) is not None:
+                outer.submit()
+            token = _page.set(page := _Page(attachment))
+            try:
+                yield acquired
+            finally:
+                _page.reset(token)
+                page.is_closed = True  # A copy of the context may outlive the block.
+                with _noting_unsent_body("group"):
+                    page.submit()
+
     @functools.wraps(app.send_task)
     def send_task(name: str, *args: Any, **options: Any) -> Any:
         token = _has_new_id.set(len(args) <= _TASK_ID_POSITION and not options.get("task_id"))
         try:
-            if attachment.is_moved(name):
-                require_supported(app)
-                internals.replace_producer(app, attachment.is_moved, functools.partial(_publish, attachment))
-            return type(app).send_task(app, name, *args, **options)  # Instrumentations patch the class.
-        except Exception as error:
-            if (holding := held.get()) is not None and internals.is_inside(internals.SENDS_CHORD_BODY):
-                holding.unsent = f"The body {name} of its chord could not be sent: {summary(error)}"
-            raise
+            with _noting_unsent_body(name):
+                if attachment.is_moved(name):
+                    require_supported(app)
+                    publish = functools.partial(_publish, attachment)
+                    internals.replace_producer(app, attachment.is_moved, publish)
+                return type(app).send_task(app, name, *args, **options)  # Instrumentations patch the class.
         finally:
             _has_new_id.reset(token)
 
-    app.send_task = send_task
+    app.send_task, app.producer_or_acquire = send_task, producer_or_acquire
     internals.name_main_tasks_alike(app)
     if attachment.options.only is None:
         internals.keep_beat_from_broker(app)
         internals.hide_missing_host()
+
+
+@contextmanager
+def _noting_unsent_body(name: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if (holding := held.get()) is not None and internals.is_inside(internals.SENDS_CHORD_BODY):
+            holding.unsent = f"The body {name} of its chord could not be sent: {summary(error)}"
+        raise
 
 
 def require_supported(app: Any) -> None:
@@ -152,18 +187,60 @@ def _publish(
     if (holding := held.get()) is not None and (holding.holds_all or holding.is_retry(message)):
         holding.messages.append(message)
         return
-    message = replace(message, has_new_id=_has_new_id.get())
-    command, submitter_id = None, calling_run()
+    policy = retry_policy if properties["retry"] else None
+    outgoing = _Outgoing(replace(message, has_new_id=bool(_has_new_id.get())), send_once.get(), policy)
+    if (page := _page.get()) is None or page.attachment is not attachment or page.is_closed:
+        _Page(attachment).add(outgoing, may_wait=False)
+    else:  # A message that may be too large must fail before any later one is sent.
+        page.add(outgoing, may_wait=bool(headers.get("group")) and len(message.body) < _SMALL_CHARS)
 
-    async def submit(engine: AnyEngine) -> None:
-        nonlocal command
-        # A repeat has the same id, so it creates no second run.
-        command = command or await creation_of(attachment, engine, message, send_once.get())
-        # A full store accepts the work of a run, which would otherwise wait for itself to make room.
-        await engine.execute(replace(command, submitted_by=submitter_id))
 
-    with explaining_size(message):
-        call_store(attachment.access, submit, retry_policy if properties["retry"] else None)
+class _Outgoing(NamedTuple):
+    """A message, with its idempotency key and Celery's policy for an outage."""
+
+    message: Message
+    key: str | None
+    retry_policy: dict[str, Any] | None
+
+
+class _Page:
+    """The members of a group that are being gathered, so that they share commits."""
+
+    def __init__(self, attachment: Attachment) -> None:
+        self.attachment, self.is_closed = attachment, False
+        self._members: list[_Outgoing] = []
+        self._begun_at = 0.0
+
+    def add(self, outgoing: _Outgoing, *, may_wait: bool) -> None:
+        """Submit a message after the earlier ones, at once or with those that follow it."""
+        if self._members and not (may_wait and outgoing.retry_policy == self._members[0].retry_policy):
+            self.submit()
+        if not self._members:
+            self._begun_at = time.monotonic()
+        self._members.append(outgoing)
+        if not may_wait or len(self._members) >= PAGE_MESSAGES or time.monotonic() - self._begun_at >= PAGE_S:
+            self.submit()
+
+    def submit(self) -> None:
+        """Submit the gathered messages, and wait until they are stored."""
+        members, self._members, attachment = self._members, [], self.attachment
+        commands: list[CreateExecutionArgs] = []
+        submitter_id = calling_run()
+
+        async def submit(engine: AnyEngine) -> None:
+            if not commands:  # A repeat has the same ids, so it creates no second runs.
+                new = [await creation_of(attachment, engine, one.message, one.key) for one in members]
+                # A full store accepts the work of a run, which would otherwise wait for itself to make room.
+                commands.extend(replace(one, submitted_by=submitter_id) for one in with_ascending_ids(new))
+            if len(commands) == 1:
+                await engine.execute(commands[0])
+                return
+            for outcome in await engine.execute_many(commands):
+                unwrap(outcome)
+
+        if members:
+            with explaining_size(members[0].message):
+                call_store(attachment.access, submit, members[0].retry_policy)
 
 
 @contextmanager
