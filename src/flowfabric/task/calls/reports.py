@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.codec import encode_value
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
+from flowfabric.reruns.branches import is_inside_step
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -63,5 +64,6 @@ async def progress(runtime: Runtime, percent: int | None, message: str | None) -
         progress_pct=percent,
         progress_message=message,
     )
+    send = runtime.leased.report_progress_soon if is_inside_step() else runtime.leased.execute
     async with runtime.journal.unjournalled("progress"):
-        await runtime.leased.execute(update)
+        await send(update)

@@ -24,18 +24,21 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable, require_decoded
 from flowfabric.contracts.branches import SuspendBranchesArgs
+from flowfabric.contracts.check import check
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.outages import is_outage, may_pass
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import LogBuffer
+from flowfabric.task.leases.progress import ProgressBuffer
 from flowfabric.task.leases.shields import Shields
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.executions import UpdateProgressArgs
     from flowfabric.contracts.journal import CachedEntry, JournalEntry
     from flowfabric.core.journal.roles import JournalKey
     from flowfabric.engine.interface import AnyEngine
@@ -121,6 +124,8 @@ class LeasedEngine:
             LeaseLostInterrupt: the lease is gone, so the handler may not continue.
             FlowFabricError: the engine refused the command for another reason.
         """
+        if self.lease.progress is not None:
+            await self.lease.progress.flush()
         self.lease.require_write(is_finished_work=is_finished_work)
         writes, outcome = self.lease.writes, None
         command, write = writes.begin(command)
@@ -146,6 +151,20 @@ class LeasedEngine:
             if write is not None:
                 writes.end(write, outcome)
         return outcome
+
+    async def report_progress_soon(self, report: UpdateProgressArgs) -> None:
+        """Store a step's progress without waiting for the store; see ``ProgressBuffer``."""
+        lease = self.lease
+        if lease.progress is None:
+            lease.progress = ProgressBuffer(lambda one: self.execute_unfenced(lease.writes.checking(one)))
+        # A simulation's clock would pass the time by which the report is due.
+        if lease.progress.is_refused or not lease.watches_timeout:
+            await self.execute(report)
+            return
+        lease.require_write()
+        check(report)
+        lease.progress.add(report)
+        await asyncio.sleep(0)  # A step that awaits nothing else must not keep its reports from being sent.
 
     async def shield(self, step: Try, run: BranchingRun) -> None:
         """Make a cancellation wait for a step's try, or raise if the run is ending already."""
@@ -233,6 +252,8 @@ class LeasedEngine:
             self._hold_back_if_alone(error, since)
             return True
 
+        if self.lease.progress is not None:
+            await self.lease.progress.flush()
         return await self._outage.outlast(self._sender_of(self.lease.writes.checking(command)), should_repeat)
 
     def keep_log(

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from flowfabric.reruns.branches import Try
     from flowfabric.task.leases.logs import LogBuffer
     from flowfabric.task.leases.pool_wait import PoolWait
+    from flowfabric.task.leases.progress import ProgressBuffer
     from flowfabric.task.leases.shields import Shields
     from flowfabric.task.leases.stay import Stay
 
@@ -192,6 +193,7 @@ class Lease:
         alone: whether this execution is the only one running in the process.
         is_stale: whether the run has waited for a process for more than ``FRESH_S`` before it started.
         has_compensations: whether the execution may need a rollback.
+        rerun_cause: why the handler has not stayed in memory for its wait, or an empty text.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
         threads: the handler's threads that are still running, or None if the execution has no quota or lock.
         is_outlived: whether a thread was still running when the handler ended, and keeps the lock.
@@ -199,6 +201,7 @@ class Lease:
         writes: the count of the writes under the lease.
         has_lost_writes: whether the store has refused the lease because a failover has lost one of them.
         logs: the log records that are not stored yet, or None before the first one.
+        progress: the steps' progress that is not stored yet, or None before their first report.
         steps: the monotonic start time of each running try of a step, oldest first.
         unloaded_calls: the number of calls that have not begun, because their process could not load.
         shields: the running shielded steps, or None before the first one.
@@ -217,7 +220,7 @@ class Lease:
 
     phase = Phase.HELD
     stop_reason: Stop | None = None
-    hold_back_reason = if_waived = ""
+    hold_back_reason = if_waived = rerun_cause = ""
     interrupted_at = cancellations = 0
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
@@ -228,6 +231,7 @@ class Lease:
     pool_wait: PoolWait | None = None
     paused_ms = unloaded_calls = 0
     logs: LogBuffer | None = None
+    progress: ProgressBuffer | None = None
     shields: Shields | None = None
     left_steps: LeftSteps | None = None
     has_registered = has_cleanup_calls = has_seen_cleanup = has_run_blocks = False
