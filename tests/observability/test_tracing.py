@@ -11,7 +11,7 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.trace import SpanKind, StatusCode
 
-from flowfabric import Fatal, FlowFabric, Run, Task, errors
+from flowfabric import Fatal, FlowFabric, Run, SyncTask, Task, errors
 from flowfabric.contracts.executions import TRACE_TAGS, ChangePriorityArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs, ServerTimeArgs
@@ -271,18 +271,25 @@ async def test_an_unknown_lease_is_a_command_that_failed_and_no_more(stage: Stag
     assert stage.exporter.get_finished_spans()
 
 
-async def test_a_handler_that_stays_in_memory_has_a_span_for_each_claim(stage: Stage):
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_a_handler_that_stays_in_memory_has_a_span_for_each_claim(stage: Stage, is_sync):
     ff, starts = FlowFabric("memory://", tracing=stage.tracing), []
 
     async def reply(task: Task) -> None:
         await task.wait_for_signal("say")
         await task.step("in a branch", int)
 
-    @ff.handler
-    async def chat(task: Task) -> None:
+    async def async_chat(task: Task) -> None:
         starts.append(None)
         await task.gather(reply(task))
         await task.step("in the handler", int)
+
+    def sync_chat(task: SyncTask) -> None:
+        starts.append(None)
+        task.gather(lambda: [task.wait_for_signal("say").name, task.step("in a branch", int)])
+        task.step("in the handler", int)
+
+    chat = ff.handler(name="chat")(sync_chat if is_sync else async_chat)
 
     async with ff, working(ff, **EVERY_RUN):
         run = await ff.submit(chat)

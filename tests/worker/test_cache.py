@@ -194,7 +194,7 @@ async def test_a_run_that_becomes_long_under_its_first_lease_is_re_run_once(simu
         for _ in range(3):
             await task.sleep(60)
 
-    async with simulating(ff, journal_cache_mb=1):
+    async with simulating(ff, journal_cache_min_entries=32):
         await (await ff.submit(busy)).result()
     assert len(starts) == 2
 

@@ -97,7 +97,7 @@ async def test_a_resident_handler_starts_once_across_every_kind_of_wait(simulati
         ({**EVERY_RUN, "resident_runs": 0}, 7),
     ],
 )
-async def test_only_long_runs_stay_and_simulations_keep_none_by_default(simulating, options, count):
+async def test_only_long_runs_stay_and_simulations_keep_no_short_one_by_default(simulating, options, count):
     ff, starts = FlowFabric(), []
     chat = chat_on(ff, starts)
     async with simulating(ff, **options) as sim:

@@ -40,7 +40,11 @@ class Dependency:
     Attributes:
         key: what identifies the provider: itself, or its ``id`` if it is not hashable.
         task_parameter: the parameter that gets the task, if there is one.
+        holds_only_connections: whether it may stay open while a sync handler is resident, because all that
+            it holds is seen by ``HeldConnections``.
     """
+
+    holds_only_connections = False
 
     def __init__(self, provider: Provider, scope: str) -> None:
         if scope not in ("run", "worker"):

@@ -9,7 +9,7 @@ from flask import Flask
 
 from flowfabric.frameworks.flask_contexts import flask_app
 from flowfabric.frameworks.flask_sessions import own_app_context, watch_sessions
-from flowfabric.handlers.dependencies import Depends
+from flowfabric.handlers.dependencies import Dependency
 from flowfabric.integrations.access import access_to
 from flowfabric.sync import FlowFabric
 
@@ -45,6 +45,8 @@ def init_app(ff: FlowFabric, app: Flask) -> None:
     access = access_to(ff)
     if _LATEST not in vars(ff):
         # It comes first, so that the other providers can use the context.
-        access.add_first_dependency(Depends(application_context))
+        dependency = Dependency(application_context, "run")
+        dependency.holds_only_connections = True
+        access.add_first_dependency(dependency)
     vars(ff)[_LATEST] = app
     access.open_on_first_use()

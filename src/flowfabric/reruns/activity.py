@@ -153,6 +153,7 @@ class HandlerRun(ABC):
         awaiting_others: for each asyncio task or thread, the number of its waits for other executions that
             keep the handler on its worker.
         threads: the branches that run in threads started by ``task``. They keep the handler on its worker.
+        inboxes: for each thread that is in a ``Task`` call, a function that has it run a job meanwhile.
         running_threads: a token for each thread that runs handler code, even if it is no longer awaited.
         moves: the number of callbacks that the handler's code has scheduled.
         changed: an event that is set when a branch ends. None until the first waiter needs it.
@@ -175,6 +176,7 @@ class HandlerRun(ABC):
     changed: asyncio.Event | None = None
     run_calls: Any = None
     _lending: asyncio.Task[None] | None = None
+    _parked: frozenset[object] = frozenset()
 
     unstarted = 0
     """The number of branches whose asyncio tasks have been created, and have yet to run."""
@@ -193,6 +195,7 @@ class HandlerRun(ABC):
         self.waiting = Counts()
         self.awaiting_others = Counts()
         self.threads: set[Participant] = set()
+        self.inboxes: dict[object, Callable[[Callable[[], object]], None]] = {}
         self.running_threads = set() if running_threads is None else running_threads
         self._slot = slot
         self._branches: dict[asyncio.Task[Any], Participant] = {}
@@ -316,18 +319,36 @@ class HandlerRun(ABC):
     def tasks_in(self, states: Container[State]) -> list[asyncio.Task[Any]] | None:
         """Return the handler's asyncio tasks if all are in one of these states, and no other code is running.
 
-        Otherwise return None. Threads, and tasks that a step has left running, count as other code.
+        Otherwise return None. Tasks that a step has left running count as other code, and so do threads,
+        except those of a sync handler and its branches while they are in ``Task`` calls.
         """
-        tasks = self._tasks()
-        has_others = self.running_threads or self.has_pool_threads or len(tasks) <= len(self._branches)
+        tasks, own = self.tasks(), set[object]()
+        if self.caller is not self.task:
+            own = {self.caller, *(branch.caller for branch in self.threads)}
+        is_parked = len(self.running_threads) == len(own) and all(self.waiting[thread] for thread in own)
+        has_others = not is_parked or self.has_pool_threads or len(self.own_branches()) < len(self._branches)
         if has_others or self.awaiting_others or self.has_busy_steps() or self.task.cancelling():
             return None
         return tasks if all(self.state_of(task) in states for task in tasks) else None
+
+    def park(self) -> int:
+        """Let the waiting threads of a paused run keep no slot, lock or quota, and return their number."""
+        self._parked = frozenset(self.running_threads)
+        self.running_threads.clear()
+        return len(self._parked)
+
+    def run_in_waiting_threads(self, job: Callable[[], object]) -> None:
+        """Have each thread that is in a ``Task`` call run a function, in its context, before it continues."""
+        for post in self.inboxes.values():
+            post(job)
 
     def move_to(self, slot: WorkerSlot, running_threads: set[object] | None) -> None:
         """Continue a run that was paused while its execution was suspended. See the class's arguments."""
         self._slot = slot
         self.running_threads = set() if running_threads is None else running_threads
+        if self._parked:
+            self.running_threads |= self._parked
+            slot.keep_for(self.running_threads)
         self.is_over = self.has_lent = False
 
     async def end(self, *, threads_s: float = 0.0) -> None:
@@ -374,7 +395,7 @@ class HandlerRun(ABC):
 
         A branch is blocked if it waits for a ``Task`` call, a lock, an event or a queue.
         """
-        tasks = self._tasks()
+        tasks = self.tasks()
         is_blocked = all(self.state_of(task) in (State.IDLE, State.LOCK) for task in tasks)
         if is_blocked and not (self._threads_at_work(lending=False) or self._any_needs_slot(tasks)):
             self._slot.lend()
@@ -391,7 +412,7 @@ class HandlerRun(ABC):
         is_thread_at_work = not all(
             self.waiting[caller] or self.awaiting_others[caller] for caller in threads
         )
-        if not (is_thread_at_work or self._any_needs_slot(filter(self._is_in_step, self._tasks()))):
+        if not (is_thread_at_work or self._any_needs_slot(filter(self._is_in_step, self.tasks()))):
             self._slot.lend()
             self.has_lent = True
 
@@ -512,7 +533,7 @@ class HandlerRun(ABC):
         Args:
             with_background: whether the branches outside steps are included; see ``background``.
         """
-        states = {task: self.state_of(task) for task in self._tasks()}
+        states = {task: self.state_of(task) for task in self.tasks()}
         at_work = [
             task
             for task, state in states.items()
@@ -557,7 +578,8 @@ class HandlerRun(ABC):
             return bool(self._steps[task])
         return not self.waiting[branch.gate]
 
-    def _tasks(self) -> list[asyncio.Task[Any]]:
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """Return the asyncio tasks that run the handler's code."""
         return [self.task, *self.own_branches()] if self.caller is self.task else list(self.own_branches())
 
     def own_branches(self) -> dict[asyncio.Task[Any], Participant]:

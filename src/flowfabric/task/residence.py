@@ -1,9 +1,11 @@
 """Pausing a suspended handler in memory, and continuing it under the execution's next lease.
 
-The suspension is stored exactly as for a handler that is re-run, so the paused coroutine is only a cache.
+The suspension is stored exactly as for a handler that is re-run, so the paused code is only a cache.
 
 - A handler is paused only if all of its code is blocked in waits, and its events are stored.
 - While it is paused, its run counts as ended: it can write nothing, and its timers stand still.
+- A sync handler's threads are *parked*: they stay blocked in their calls, and hold no slot, lock, quota or
+  database connection.
 - It continues only if none of its code has run meanwhile. It then receives the events that it has missed in
   the order of their timestamps, as a re-run would.
 """
@@ -12,66 +14,79 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from flowfabric.frameworks.django import close_connections
 from flowfabric.reruns.awaits import State, context_of
-from flowfabric.reruns.lifetimes.cleanups import has_cleanup
+from flowfabric.reruns.lifetimes.cleanups import cleanup_place
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from contextvars import Context
+    from collections.abc import Callable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.frameworks.held_connections import HeldConnections
     from flowfabric.reruns.activity import WorkerSlot
     from flowfabric.task.leases.lease import Lease
     from flowfabric.task.runtime import Runtime
 
 
+def rerun_cause(runtime: Runtime, connections: HeldConnections | None, *, may_hold_resources: bool) -> str:
+    """Return why a handler that has just released its lease cannot be paused, or ``""`` if it can.
+
+    Args:
+        runtime: the handler run.
+        connections: a sync handler's use of database connections.
+        may_hold_resources: whether the handler may be paused inside blocks that have cleanup code, with open
+            connections, and while its branches wait for locks or queues.
+    """
+    journal, run, waits = runtime.journal, runtime.run, runtime.waits.pending()
+    if not may_hold_resources and (place := cleanup_place(run)):
+        return f"it waits inside `with` or `try` in {place}"
+    if not may_hold_resources and connections is not None and (held := connections.obstacle()):
+        return held
+    if runtime.has_read_lease:
+        return "it reads task.resumed, task.fence, task.notes or task.resume_signals() outside steps"
+    if len(journal.logs) > 1:  # A re-run restarts a step that waits, which has a log of its own.
+        return "it waits inside a step"
+    tasks = run.tasks_in((State.IDLE, State.LOCK) if may_hold_resources else (State.IDLE,))
+    contexts, log = [context_of(task) for task in tasks or ()], journal.root_log
+    is_at_rest = log.is_saved and log.gate.can_pause({wait.call for wait in waits})
+    # A re-run decides again from the new claim whether a budget blocks the handler. A suspension must settle
+    # or store an open reservation, which happens when its block is left.
+    blocks = (block for context in contexts if context for block in context.get(enclosing_reservations, ()))
+    if runtime.spending.is_paused or any(one.headroom for one in waits) or any(one.is_open for one in blocks):
+        return "it waits for a budget, or inside task.reserve"
+    if any(wait.command for wait in waits):
+        return "it suspends itself"
+    if tasks is None or None in contexts or not is_at_rest:
+        return "a thread, a timer or a task of it is not waiting in a call of `task`"
+    return ""
+
+
 class PausedRun:
-    """A handler run whose execution is suspended, and whose coroutines are still blocked in their waits.
+    """A handler run whose execution is suspended, and whose code is still blocked in its waits.
+
+    Creating it pauses the run, for which ``rerun_cause`` must have found nothing.
 
     Attributes:
-        contexts: the ``contextvars`` contexts of the handler's asyncio tasks.
+        threads: the number of its parked threads.
     """
 
-    def __init__(self, runtime: Runtime, contexts: list[Context]) -> None:
-        self.contexts = contexts
+    def __init__(self, runtime: Runtime, connections: HeldConnections | None) -> None:
         self._journal, self._run, self._waits = runtime.journal, runtime.run, runtime.waits
+        self._contexts = [task.get_context() for task in self._run.tasks()]
         self._gate = self._journal.root_log.gate
         self._gate.pause()
         self._run.is_over = True
+        self.threads = self._run.park()
+        if connections is not None and not connections.needs_django_session:
+            self._run.run_in_waiting_threads(close_connections)
         self._moves, self._blocked = self._gate.code.moves, self._waits.pending()
 
-    @classmethod
-    def of(cls, runtime: Runtime, *, may_hold_resources: bool) -> PausedRun | None:
-        """Pause a handler that has just released its lease. Return None if it has to be re-run instead.
-
-        Args:
-            runtime: the handler run.
-            may_hold_resources: whether the handler may be paused inside blocks that have cleanup code, and
-                while its branches wait for locks or queues.
-        """
-        journal, run, waits = runtime.journal, runtime.run, runtime.waits.pending()
-        # A re-run decides again from the new claim whether a budget blocks the handler. It also restarts a
-        # step that waits, which has a log of its own.
-        needs_rerun = (
-            runtime.has_read_lease
-            or len(journal.logs) > 1
-            or any(wait.command or wait.headroom for wait in waits)
-            or runtime.spending.is_paused
-        )
-        tasks = run.tasks_in((State.IDLE, State.LOCK) if may_hold_resources else (State.IDLE,))
-        log = journal.root_log
-        is_at_rest = log.is_saved and log.gate.can_pause({wait.call for wait in waits})
-        if needs_rerun or tasks is None or not is_at_rest:
-            return None
-        if not may_hold_resources and any(map(has_cleanup, tasks)):
-            return None
-        contexts = [context for context in map(context_of, tasks) if context is not None]
-        # A suspension must settle or store an open reservation, which happens when its block is left.
-        blocks = (block for context in contexts for block in context.get(enclosing_reservations, ()))
-        if len(contexts) < len(tasks) or any(block.is_open for block in blocks):
-            return None
-        return cls(runtime, contexts)
+    def run_in_contexts(self, function: Callable[[], object]) -> None:
+        """Call a function in the ``contextvars`` context of each of the handler's tasks and threads."""
+        for context in self._contexts:
+            context.run(function)
+        self._run.run_in_waiting_threads(function)
 
     @property
     def is_unchanged(self) -> bool:

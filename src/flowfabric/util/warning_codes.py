@@ -25,6 +25,7 @@ class Code(Enum):
 
     # Steps and waits
     SLOT_KEPT = "A waiting run has kept its slot for ten seconds, only for tasks that are in no step."
+    RERUN_SLOW = "A handler with a long journal keeps running again from the top after its waits."
     TASK_DUPLICATED = "A re-run starts an asyncio task whose predecessor is still running."
     RACE_HIDES_FAILURE = "A race waits for a signal without a timeout, and its other branches have failed."
     ITEM_REPEATED = "A retry has run a further item of the failed step again, because its values differ."

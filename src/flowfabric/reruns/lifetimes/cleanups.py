@@ -63,7 +63,28 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
     That is the case inside ``with``, ``async with`` and ``try`` with ``finally``, and inside a ``try`` that
     catches more than ``Exception``. Unfinished generators that the task's frames hold are checked too.
     """
-    pending: list[Any] = [task.get_coro()]
+    return bool(_cleanup_place_in([task.get_coro()]))
+
+
+def cleanup_place(run: BranchingRun) -> str:
+    """Return where interrupting a handler whose tasks and threads are blocked may run its code, or ``""``.
+
+    Of a thread's generators, only those in variables can be seen.
+    """
+    pending: list[Any] = [task.get_coro() for task in run.tasks()]
+    for frame in _thread_frames(run):
+        if frame.f_globals.get("__name__") not in ("threading", "queue"):
+            if _intercepts_interrupts(frame):
+                return _place_of(frame)
+            pending += _generators_in(list(frame.f_locals.values()))
+    return _cleanup_place_in(pending)
+
+
+def _place_of(frame: FrameType) -> str:
+    return f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
+
+
+def _cleanup_place_in(pending: list[Any]) -> str:
     seen: set[int] = set()
     while pending:
         match suspended := pending.pop():
@@ -82,7 +103,7 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
             case _ if type(suspended).__name__ == "FutureIter":
                 continue
             case _:
-                return True
+                return f"an object of the class {type(suspended).__name__}"
         if frame is None or id(suspended) in seen:
             continue
         seen.add(id(suspended))
@@ -90,19 +111,10 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
         is_at_boundary = frame.f_code.co_name in ("__aenter__", "__aexit__")
         is_trusted = str(frame.f_globals.get("__name__")).startswith(_TRUSTED)
         if is_at_boundary or (not is_trusted and _intercepts_interrupts(frame)):
-            return True
+            return _place_of(frame)
         pending += [] if is_trusted else _generators_in(suspended)
         pending += [] if awaited is None else [awaited]
-    return False
-
-
-def may_clean_up(run: BranchingRun) -> bool:
-    """Return whether interrupting a handler whose tasks and threads are blocked may run any of its code."""
-    return any(map(has_cleanup, _tasks_of(run))) or any(
-        _intercepts_interrupts(frame)
-        for frame in _thread_frames(run)
-        if frame.f_globals.get("__name__") not in ("threading", "queue")
-    )
+    return ""
 
 
 def is_cleaning_up(run: BranchingRun) -> bool:
@@ -110,7 +122,7 @@ def is_cleaning_up(run: BranchingRun) -> bool:
     # The exit of a task group only waits for its tasks, so an exit counts if it has made the call itself.
     return is_in_block(_thread_frames(run)) or any(
         is_in_block([frame])
-        for task in _tasks_of(run)
+        for task in run.tasks()
         for frame in frames_of_task(task)
         if run.waiting[task] or frame.f_code.co_name not in EXIT_METHODS
     )
@@ -121,15 +133,11 @@ def is_in_cleanup_step(run: BranchingRun) -> bool:
     # The exit of AnyIO's task group only waits for its tasks.
     return run.has_busy_steps() and is_in_block(
         frame
-        for task in _tasks_of(run)
+        for task in run.tasks()
         if task is run.task or not run.own_branches()[task].is_in_step
         for frame in frames_outside_steps(task)
         if not str(frame.f_globals.get("__name__")).startswith("anyio.")
     )
-
-
-def _tasks_of(run: BranchingRun) -> list[asyncio.Task[Any]]:
-    return [run.task, *run.own_branches()] if run.caller is run.task else list(run.own_branches())
 
 
 def _thread_frames(run: BranchingRun) -> Iterator[FrameType]:

@@ -148,7 +148,7 @@ class CallingThread:
     def __init__(self, run: BranchingRun, root: Branch) -> None:
         self._run = run
         self._ident = threading.get_ident()
-        self._inbox: SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = SimpleQueue()
+        self._inbox: SimpleQueue[Callable[[], object] | asyncio.Task[Any]] = SimpleQueue()
         parent = current_branch()
         if parent is None or parent.run is not run:
             self._branch = Branch(run, "", UNORDERED, root)
@@ -219,6 +219,7 @@ class CallingThread:
         current_call.set(None)
         watch, scopes = gate.code.threads.pop(self._ident, None), branch.cancel_scopes[branch.outlasted :]
         run.waiting[self._ident] += 1
+        run.inboxes.setdefault(self._ident, post := self._inbox.put)  # A step's own calls are nested.
         if branch.caller is UNORDERED and not branch.is_in_step:
             run.has_pool_threads = True
             if isinstance(run.caller, int) and not run.waiting[run.caller]:
@@ -230,6 +231,8 @@ class CallingThread:
 
         def hand_back(task: asyncio.Task[Any]) -> None:
             run.waiting.subtract(self._ident)
+            if run.inboxes.get(self._ident) is post:
+                del run.inboxes[self._ident]
             for scope in scopes:
                 del scope.tasks[task]
             gate.code.threads[self._ident] = (

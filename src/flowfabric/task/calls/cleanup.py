@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.reruns.awaits import Join, State
-from flowfabric.reruns.lifetimes.cleanups import may_clean_up
+from flowfabric.reruns.lifetimes.cleanups import cleanup_place
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch
@@ -47,7 +47,7 @@ def is_on_its_way(runtime: Runtime, handler: asyncio.Task[None]) -> bool:
     if last is not None and role_of(last) is not Role.FAILURE:
         return True
     return runtime.claim.has_seen_cleanup and not (
-        handler.done() or (cleanup.has_arrived and may_clean_up(runtime.run))
+        handler.done() or (cleanup.has_arrived and cleanup_place(runtime.run))
     )
 
 

@@ -48,7 +48,7 @@ from flowfabric.reruns.branches import Branch, Member, Try, current_cancel_scope
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
-from flowfabric.reruns.lifetimes.cleanups import is_cleaning_up, may_clean_up
+from flowfabric.reruns.lifetimes.cleanups import cleanup_place, is_cleaning_up
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures, warn_of_kept_slot
 from flowfabric.task.leases.late_release import LateRelease
@@ -372,7 +372,8 @@ class Waits:
             endless = [one.call.branch for one in waits if one.signals and one.signals.timeout_at is None]
             if any(branch.cancel_scopes for branch in endless) and not self._timers():
                 warn_of_hidden_failures(self._journal.claim.execution_id, endless)
-            resident = None if expects_cleanup is None else self._leased.resident
+            # If the release is put off, the handler has a clean-up block, and so is not kept.
+            resident = self._leased.resident
             self._is_kept = resident is not None and resident.keep(self._confirmed)
             self._leased.lease.suspend()
             raise ExecutionSuspendedInterrupt
@@ -392,7 +393,7 @@ class Waits:
             return False
         if is_cleaning_up(self._run):
             return True
-        if not may_clean_up(self._run):
+        if not cleanup_place(self._run):
             return False
         stays = self._leased.resident is not None and journal.handler is not None and journal.handler.resident
         return None if can_unwind and not stays else True

@@ -68,6 +68,8 @@ In the same case, ``RECURRING_MS_MAX`` limits the simulated time that the wait m
 """
 HOLD_BACKS_MAX: Final = 20
 """The same limit if each awaited run has been held back at every try, which by then comes once an hour."""
+RERUN_ENTRIES: Final = 64
+"""The length of a journal up to which every wait re-runs its handler, at a quadratic cost."""
 JUMPS_MAX: Final = 20_000
 """The number of clock jumps after which waiting for a run raises ``Stuck``, even if one-off timers remain.
 
@@ -138,7 +140,8 @@ def simulate(
         strict: whether to re-run each handler once at its end, and to override an app's ``strict=False``.
             Waiting for a run that has broken the contract then raises ``Stuck``.
         options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
-            ``journal_cache_mb`` defaults to 0, so that every wait re-runs the handler.
+            ``journal_cache_min_entries`` defaults to 64: every wait re-runs the handler, until it has
+            recorded that many calls.
 
     Raises:
         InvalidInput: ``now`` has no time zone.
@@ -397,7 +400,7 @@ class Simulation:
         routes = [handler.policy.routing_requirements for handler in app.handlers.values() if handler.policy]
         defaults = {
             "capabilities": {name for route in routes if route for name in route.required_capabilities},
-            "journal_cache_mb": 0,
+            "journal_cache_min_entries": RERUN_ENTRIES,
             "release": f"simulated-{list(self._apps).index(app)}-{len(app.handlers)}",
         }
         app._engines.simulated = self._worker_engine

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from flowfabric.testing.simulation.crashes import SimulatedWorker
 
-# ruff: noqa: SLF001 - asyncio has no public way to ask what a task awaits
 
 STALL_S: Final = 3.0
 """The real seconds between two looks at the handlers. It is a stall if none of their code has run between."""
@@ -63,7 +62,7 @@ class StallWatch:
         places = {
             task: (run, _place_of(task, run))
             for run in moves
-            for task in run._tasks()
+            for task in run.tasks()
             if run.state_of(task) not in BLOCKED
         }
         is_stuck = all(place.is_bare_future for _, place in places.values()) and not any(
@@ -98,7 +97,7 @@ def _may_move(run: BranchingRun) -> bool:
 
 def _has_busy_outsider(runs: Iterable[BranchingRun], package: str) -> bool:
     """Return whether a task of the application, such as a client's reader, is at work outside handlers."""
-    for task in asyncio.all_tasks().difference([asyncio.current_task()], *(run._tasks() for run in runs)):
+    for task in asyncio.all_tasks().difference([asyncio.current_task()], *(run.tasks() for run in runs)):
         frames = frames_of(task)
         is_ours = any(module_of(frame).startswith("flowfabric.") for frame in frames)
         if not is_ours and any(_is_application(frame, package) for frame in frames):

@@ -66,7 +66,7 @@ class StayingHandlers:
             runtime.run.state_of(task) not in BLOCKED
             for runtime, waits in self._waiting()
             if not (runtime.run.awaiting_others or any(w.execution_id or w.group is not None for w in waits))
-            for task in runtime.run._tasks()
+            for task in runtime.run.tasks()
         )
 
     def _has_left_its_waits(self) -> bool:
@@ -75,7 +75,7 @@ class StayingHandlers:
             runtime: Runtime | None = run.run_calls and run.run_calls._runtime
             if runtime and run.has_lent and not (run.awaiting_others or runtime.waits.pending()):
                 is_plain = isinstance(run.caller, int)
-                if is_plain or any(run.state_of(task) not in BLOCKED for task in run._tasks()):
+                if is_plain or any(run.state_of(task) not in BLOCKED for task in run.tasks()):
                     return True
         return False
 

@@ -1,19 +1,23 @@
 """A worker's cache of long runs: copies of their journals, and the handlers that are paused in memory.
 
 The journals are bounded in bytes, and the least recently used is evicted first. A resident handler is evicted
-with its journal, whose size stands in for the handler's own data. Residents are also bounded in number and in
-idle time.
+with its journal, whose size stands in for the handler's own data. Residents are also bounded in number, in
+idle time, and in the threads that sync handlers keep.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import OrderedDict
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.task.leases.lease import Lease, Phase
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 from flowfabric.worker.runs.journals import ENTRY_BYTES, JournalCopy
 from flowfabric.worker.runs.residents import CacheLimits, Resident
 
@@ -22,6 +26,15 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.leases.engine import LeasedEngine
+
+log = logging.getLogger("flowfabric.worker")
+
+PARKED_THREADS_MAX: Final = 256
+"""The limit on the threads of a worker's resident sync handlers. Containers often allow 1,024 in all."""
+SLOW_ENTRIES: Final = 200
+SLOW_RERUNS: Final = 20
+"""A worker warns once it has re-run one journal of at least ``SLOW_ENTRIES`` entries so often."""
+_NO_ROOM: Final = "more long runs wait than the worker keeps in memory"
 
 
 class RunCache:
@@ -38,6 +51,8 @@ class RunCache:
         """Each journal, with the number of bytes that it adds to ``_size``."""
         self._size = 0
         self._residents: OrderedDict[str, tuple[Resident, asyncio.TimerHandle]] = OrderedDict()
+        self._threads: dict[str, int] = {}
+        """The number of parked threads of each resident that has any, oldest first."""
 
     async def read_journal(self, leased: LeasedEngine) -> tuple[Sequence[JournalEntry], JournalCopy | None]:
         """Return a claimed execution's journal, and the copy of it if the journal is now cached."""
@@ -59,10 +74,17 @@ class RunCache:
         """Add a paused handler, evicting others to make room. Return False if it does not fit."""
         execution_id = resident.lease.claim.execution_id
         self._evict_resident(execution_id)
+        if resident.threads > PARKED_THREADS_MAX:
+            resident.lease.rerun_cause = f"more than {PARKED_THREADS_MAX} of its threads wait at once"
+            return False
         if not (self.limits.residents and self._keep_journal(execution_id, resident.journal, resident.size)):
             return False
         while len(self._residents) >= self.limits.residents:
-            self._evict_resident(next(iter(self._residents)))
+            self._make_room(next(iter(self._residents)))
+        if resident.threads:
+            while sum(self._threads.values()) + resident.threads > PARKED_THREADS_MAX:
+                self._make_room(next(iter(self._threads)))
+            self._threads[execution_id] = resident.threads
         timer = asyncio.get_running_loop().call_later(
             self.limits.idle_s, self._evict_resident, execution_id, context=Context()
         )
@@ -74,6 +96,7 @@ class RunCache:
         if execution_id not in self._residents:
             return None
         resident, timer = self._residents.pop(execution_id)
+        self._threads.pop(execution_id, None)
         timer.cancel()
         return resident
 
@@ -82,6 +105,31 @@ class RunCache:
         resident.evict()
         self.evicted.add(resident.task)
         resident.task.add_done_callback(self.evicted.discard)
+
+    def note_end(self, lease: Lease, *, has_completed: bool) -> None:
+        """Note the end of a lease whose execution's journal is cached."""
+        if has_completed:
+            self.discard(lease.claim.execution_id)
+        elif lease.rerun_cause and lease.phase is Phase.SUSPENDED:
+            self._count_rerun(lease)
+
+    def _count_rerun(self, lease: Lease) -> None:
+        """Count a re-run that a lease's end makes necessary, and warn if a long journal has had many."""
+        claim = lease.claim
+        copy, _ = self._journals.get(claim.execution_id, (None, 0))
+        if copy is None or len(copy.entries) < SLOW_ENTRIES or not self.limits.residents:
+            return
+        copy.reruns += 1
+        if copy.reruns == SLOW_RERUNS:
+            warn(
+                log,
+                Code.RERUN_SLOW,
+                f"{claim.execution_kind} repeats {len(copy.entries):,} recorded calls after each wait, "
+                f"because {lease.rerun_cause}",
+                "Change that, so that it stays in memory, or shorten its journal with task.restart",
+                place=claim.execution_kind,
+                handler=claim.execution_kind,
+            )
 
     def discard(self, execution_id: str) -> None:
         """Remove an execution's journal, and evict its handler."""
@@ -93,6 +141,12 @@ class RunCache:
         self.limits = CacheLimits()
         for execution_id in [*self._journals, *self._residents]:
             self.discard(execution_id)
+
+    def _make_room(self, execution_id: str) -> None:
+        lease = self._residents[execution_id][0].lease
+        lease.rerun_cause = _NO_ROOM
+        self._count_rerun(lease)
+        self._evict_resident(execution_id)
 
     def _evict_resident(self, execution_id: str) -> None:
         if (resident := self.take_resident(execution_id)) is not None:

@@ -30,7 +30,10 @@ class JournalCopy:
 
     Attributes:
         size: the approximate memory that the entries need, in bytes.
+        reruns: how often the handler could not stay in memory since the journal has become long.
     """
+
+    reruns = 0
 
     def __init__(self, generation: int, entries: Sequence[JournalEntry]) -> None:
         self.entries = list(entries)

@@ -1,4 +1,4 @@
-"""Resident handlers, whose coroutines stay in memory between the leases of one attempt.
+"""Resident handlers, whose coroutines or threads stay in memory between the leases of one attempt.
 
 Every claim has an asyncio task that holds its lease and slot and reports its outcome. A resident handler runs
 in a separate task, which each claim's task follows until the handler ends or is suspended again.
@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from flowfabric.contracts.journal import CachedEntry
 from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.engine.outages import current_guard
+from flowfabric.frameworks.held_connections import HeldConnections
 from flowfabric.frameworks.sentry import current_scopes, use_scopes
-from flowfabric.task.residence import PausedRun, release_journal
+from flowfabric.reruns.branches import is_inside_step
+from flowfabric.task.residence import PausedRun, release_journal, rerun_cause
 from flowfabric.worker.runs.journals import JournalCopy, size_of
 from flowfabric.worker.runs.outcomes import Outcome, Released
 
@@ -46,13 +48,17 @@ class CacheLimits(NamedTuple):
     idle_s: float = 0.0
 
 
-def may_reside(handler: Handler[..., Any], claim: ClaimedWork, providers: Providers) -> bool:
+def may_reside(handler: Handler[..., Any], lease: Lease, providers: Providers) -> bool:
     """Return whether this run of a handler may be kept in memory when it waits."""
-    dependencies = (*providers.common.values(), *handler.dependencies.values())
-    has_own_dependency = any(dependency.scope == "run" for dependency in dependencies)
-    is_allowed = not has_own_dependency if handler.resident is None else handler.resident
+    claim = lease.claim
+    for one in (
+        (*providers.common.values(), *handler.dependencies.values()) if handler.resident is None else ()
+    ):
+        if one.scope == "run" and (handler.is_async or not one.holds_only_connections):
+            lease.rerun_cause = f"its dependency {one.name} has the scope 'run'"
+            return False
     is_ordinary = claim.rollback is None and not (claim.lost_leases or claim.closed_budget_ids)
-    return is_allowed and is_ordinary and handler.is_async and handler.takes_task
+    return handler.resident is not False and is_ordinary and handler.takes_task
 
 
 class Resident:
@@ -88,6 +94,7 @@ class Resident:
         self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
+        self._connections: HeldConnections | None = None
         self._has_waited = False
         self._is_confirmed = False
         """Whether a claim that names this worker in ``cached_by`` proves that ``_written`` is stored."""
@@ -102,10 +109,12 @@ class Resident:
     async def _run(self) -> None:
         current_guard.set(self.leased)
         self.lease.task = asyncio.current_task()
+        if not self.handler.is_async:
+            self._connections = HeldConnections(is_inside_step)
         try:
             self._outcome = await self._invocation.run()
         finally:
-            self.lease.end()
+            self.lease.task = None  # The claim's task ends the lease, after a strict simulation's re-run.
             # Break the references between this object and the handler.
             runtime, self._invocation.runtime = self._invocation.runtime, None
             self.leased.resident = self._written = None
@@ -145,6 +154,11 @@ class Resident:
         """The approximate memory that the handler and its journal need, without the handler's variables."""
         return RESIDENT_BYTES + self.journal.size + self._written_size
 
+    @property
+    def threads(self) -> int:
+        """The number of the paused handler's parked threads."""
+        return 0 if self._paused is None else self._paused.threads
+
     def entries_to_confirm(self) -> tuple[CachedEntry, ...]:
         """Return the entries that were kept under the lease, or none if they are too many for a command."""
         if self._written is None or len(self._written) > CONFIRMED_ENTRIES_MAX:
@@ -159,9 +173,11 @@ class Resident:
         runtime = self._invocation.runtime
         if runtime is None or self._written is None or not self.lease.is_cached:
             return False
-        paused = PausedRun.of(runtime, may_hold_resources=bool(self.handler.resident))
-        if paused is None:
+        holds = bool(self.handler.resident)
+        self.lease.rerun_cause = rerun_cause(runtime, self._connections, may_hold_resources=holds)
+        if self.lease.rerun_cause:
             return False
+        paused = PausedRun(runtime, self._connections)
         self._paused, self._is_confirmed = paused, confirmed == len(self._written)
         if not self._admit(self):
             self._paused = None
@@ -222,8 +238,7 @@ class Resident:
         self._written, self._written_size = [], 0
         self.lease, lease.task, lease.is_cached = lease, self.task, True
         if enter_span is not None:
-            for context in paused.contexts:
-                context.run(enter_span)
+            paused.run_in_contexts(enter_span)
         use_scopes(self._scopes)  # The claim's task reports the handler's failure.
         paused.resume(lease, slot, lease.threads, new_entries)
         return True

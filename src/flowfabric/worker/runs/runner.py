@@ -332,8 +332,8 @@ class Runner:
             )
         else:
             outcome = await resident.follow()
-        if lease.is_cached and isinstance(outcome, CompleteExecutionArgs):
-            self.cache.discard(claim.execution_id)
+        if lease.is_cached:
+            self.cache.note_end(lease, has_completed=isinstance(outcome, CompleteExecutionArgs))
         return outcome
 
     async def _rerun(
@@ -355,7 +355,7 @@ class Runner:
                 return failed
         limits = self.cache.limits
         keeps_handlers = limits.residents and limits.journal_bytes and not worker.broken_hooks
-        if not (keeps_handlers and may_reside(handler, lease.claim, worker.providers)):
+        if not (keeps_handlers and may_reside(handler, lease, worker.providers)):
             return await Invocation(worker, handler, leased, slot, entries, rehearsal=rehearsal).run()
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         return await Resident(

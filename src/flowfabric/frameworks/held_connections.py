@@ -1,0 +1,96 @@
+"""The database connections that keep a sync handler from staying in memory during a wait.
+
+Django and SQLAlchemy's ``scoped_session`` bind a connection to a thread, and rely on the thread's end to
+release it. The thread of a resident handler does not end. So its Django connections are closed, which loses
+nothing unless the handler's own code depends on the session, and no SQLAlchemy connection may be checked out.
+
+These functions import neither library.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from contextvars import ContextVar
+from functools import cache
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from flowfabric.frameworks.django import is_django_ready
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_ORM: Final = ("django.db.models", "django.db.transaction")
+
+_current: Final[ContextVar[HeldConnections | None]] = ContextVar("flowfabric_connections", default=None)
+
+
+class HeldConnections:
+    """One handler run's use of connections. Creating it watches the current context and its copies.
+
+    Args:
+        is_inside_step: a function that tells whether the caller is a step. A re-run would not repeat a step
+            either, so no later code can rely on the session state that it sets.
+    """
+
+    def __init__(self, is_inside_step: Callable[[], bool]) -> None:
+        self._is_inside_step = is_inside_step
+        self._checkouts: WeakSet[Any] = WeakSet()
+        self._cursors: WeakSet[Any] = WeakSet()
+        self._has_session_state = False
+        _current.set(self)
+        if "sqlalchemy.pool" in sys.modules:
+            _watch_sqlalchemy()
+        if is_django_ready():
+            _watch_django()
+
+    @property
+    def needs_django_session(self) -> bool:
+        """Whether closing the run's Django connections could change what its code does next."""
+        return self._has_session_state or bool(self._cursors)
+
+    def obstacle(self) -> str:
+        """Describe the connection that the run holds, or return an empty text if there is none."""
+        if any(checkout.dbapi_connection is not None for checkout in self._checkouts):
+            return "a SQLAlchemy session or connection of it is open"
+        if self.needs_django_session:
+            return "it uses raw SQL or an open cursor of Django outside steps"
+        return ""
+
+    def note_checkout(self, connection: Any) -> None:
+        """Note a connection from one of SQLAlchemy's pools."""
+        self._checkouts.add(connection)
+
+    def note_statement(self, connection: Any, cursor: Any) -> None:
+        """Note a statement on one of Django's connections."""
+        if not (self._has_session_state or self._is_inside_step()):
+            self._cursors.add(cursor)  # The ORM drops it at once, except for `iterator()`.
+            modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+            is_orm = any(module.startswith(_ORM) for module in modules)
+            self._has_session_state = not (is_orm and (connection.autocommit or connection.in_atomic_block))
+
+
+@cache
+def _watch_sqlalchemy() -> None:
+    def note(_connection: object, _record: object, proxy: Any) -> None:
+        if (held := _current.get()) is not None:
+            held.note_checkout(proxy)
+
+    import_module("sqlalchemy.event").listen(import_module("sqlalchemy.pool").Pool, "checkout", note)
+
+
+@cache
+def _watch_django() -> None:
+    def wrap(connection: Any, **_: object) -> None:
+        if _current.get() is not None and _execute not in connection.execute_wrappers:
+            connection.execute_wrappers.insert(0, _execute)  # Django's context manager pops the last one.
+
+    import_module("django.db.backends.signals").connection_created.connect(wrap, weak=False)
+
+
+def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: Any, context: dict[str, Any]) -> Any:
+    if (held := _current.get()) is not None:
+        held.note_statement(context["connection"], context["cursor"])
+    return execute(sql, params, many, context)
