@@ -29,6 +29,7 @@ NAMES = (
     "throughput",
     "latency",
     "steps",
+    "loops",
     "flows",
     "locks",
     "tenants",
@@ -38,6 +39,7 @@ NAMES = (
     "crowd",
     "retention",
     "growth",
+    "breadth",
     "tokens",  # last, because its imports would lengthen the garbage collections of the others
 )
 VALKEY_NAMES = ("memory", "client")

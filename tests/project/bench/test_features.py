@@ -72,3 +72,13 @@ async def test_the_benchmark_of_pages_does_its_work_and_can_reuse_its_store(tmp_
 async def test_the_count_of_calls_does_its_work():
     job, step = await calls.measure("", jobs=400)
     assert 100 < step.value < job.value
+
+
+@pytest.mark.library
+@pytest.mark.slow
+@pytest.mark.realtime
+async def test_the_benchmark_of_loops_does_its_work(monkeypatch):
+    from bench import loops
+
+    monkeypatch.setattr(loops, "SAMPLES", 1)
+    assert [one.value > 0 for one in await loops.measure("sqlite:///unused.db", scale=0.02)] == [True] * 7
