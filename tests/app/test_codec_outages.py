@@ -13,8 +13,8 @@ from flowfabric.core.payloads.coded_payloads import CODED
 from flowfabric.engine import codecs
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.task.leases import engine as leased_engine
-from flowfabric.worker.runs.dry_run import dry_run
 from tests.app.clients import explain
+from tests.support.dry_runs import dry_run
 from tests.support.polling import until
 from tests.support.simulations import on
 

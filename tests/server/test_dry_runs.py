@@ -8,7 +8,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.worker.debugging.recordings import RecordingError, read_recording
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.support.planted_secrets import PASSWORD, TOKEN
 
 

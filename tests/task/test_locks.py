@@ -15,9 +15,9 @@ from flowfabric.codec import Undecodable
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ReplayNotAllowed
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import crash_at_each_step, simulate
-from flowfabric.worker.runs.dry_run import dry_run
 from tests.app.clients import explain, stranger
 from tests.support.clocks import LIMIT_S, skip_time
+from tests.support.dry_runs import dry_run
 from tests.support.polling import until
 from tests.support.simulations import everywhere, on
 

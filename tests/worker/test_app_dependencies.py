@@ -9,7 +9,7 @@ import pytest
 from flowfabric import Depends, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.support.simulations import everywhere
 from tests.worker.providers import logged
 

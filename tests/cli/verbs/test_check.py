@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import Fatal, FlowFabric, SyncTask, Task, step, sync
+from flowfabric import Depends, Fatal, FlowFabric, SyncTask, Task, step, sync
 from flowfabric.codec import Encrypt
 from tests.support.editions import earlier_workers
 
@@ -30,7 +30,7 @@ async def begin(ff):
     async with ff, ff.worker(), asyncio.timeout(60):
         run = await ff.submit("order")
         async for event in ff.subscribe("lease", after="start"):
-            if event.change == "released":
+            if event.change == "released" and event.execution_id == run.execution_id:
                 break
         return run.execution_id
 
@@ -75,6 +75,28 @@ def test_a_declared_step_is_checked_by_its_name_and_does_not_run(shell, waiting,
     sys.modules["releases"].declared = app
     assert (shell.run("check", "releases:declared")[0], effects) == (code, [])
     assert "not checked" not in shell.err
+
+
+@pytest.mark.slow
+def test_a_dependency_of_the_worker_is_opened_once_for_all_runs(shell, waiting):
+    app, events = FlowFabric(shell.url), []
+    for _ in range(2):
+        asyncio.run(begin(app_with("charge", shell.url)))
+
+    async def connect():
+        events.append("opened")
+        yield
+        sys.stdout.write("noise\n")
+        events.append("closed")
+
+    @app.handler(version=2)
+    async def order(task: Task, _pool: None = Depends(connect, scope="worker")) -> None:
+        await task.step("charge", int)
+        await task.wait_for_signal("go")
+
+    sys.modules["releases"].pooled = app
+    assert (shell.run("check", "releases:pooled"), events) == ((0, ""), ["opened", "closed"])
+    assert "3 unfinished runs checked" in shell.err
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from flowfabric import Fatal, FixedBackoff, FlowFabric, SyncTask, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts import AnswerQuestionArgs, DeliverSignalArgs, ListQuestionsArgs, WaitpointToken
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.support.simulations import everywhere
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)

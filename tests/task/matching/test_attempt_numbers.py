@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import FlowFabric, SyncTask
 from flowfabric.contracts import ReadJournalArgs
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.task.matching.drifting import app_with, fail, use, why
 
 

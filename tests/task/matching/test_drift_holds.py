@@ -8,7 +8,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.codec import Encrypt
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.task.matching.drifting import app_with, clock, use, why
 
 SOURCE = """

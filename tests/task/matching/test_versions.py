@@ -8,7 +8,7 @@ import pytest
 
 from flowfabric import SyncTask, Task
 from flowfabric.testing import crash_at_each_step
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.support.simulations import everywhere, steady_dump
 from tests.worker import reruns
 from tests.worker.reruns import begin, why

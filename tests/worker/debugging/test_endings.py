@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import FlowFabric, Task, step
-from flowfabric.worker.runs.dry_run import dry_run
+from tests.support.dry_runs import dry_run
 from tests.support.recordings import debug_both_ways
 
 pytestmark = pytest.mark.slow

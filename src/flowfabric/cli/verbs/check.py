@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from contextlib import redirect_stdout
+from contextlib import ExitStack, asynccontextmanager, redirect_stdout
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli.exits import OK, REFUSED
@@ -22,10 +22,11 @@ from flowfabric.engine.duties import without_duties
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.release import source_digest_of
-from flowfabric.worker.runs.dry_run import Finding, dry_run, reading_from, unlogged_outcomes
+from flowfabric.worker.runs.dry_run import DryRunner, Finding, reading_from, unlogged_outcomes
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import AsyncIterator
 
     from flowfabric.app import FlowFabric
     from flowfabric.contracts.reads import ExecutionSummary
@@ -47,34 +48,29 @@ def check(arguments: Namespace) -> int:
 async def _check_all(app: FlowFabric, arguments: Namespace, unjournalled: set[str]) -> int:
     checked = held_back = unchecked = 0
     other_kinds: Counter[str] = Counter()
-    permits, source_digest = asyncio.Semaphore(CONCURRENCY), source_digest_of(app.handlers)
+    permits = asyncio.Semaphore(CONCURRENCY)
 
-    async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
+    async def check_one(runner: DryRunner, row: ExecutionSummary) -> Finding | None:
         try:
             async with permits:
-                return await dry_run(
-                    engine,
-                    app.handlers,
-                    arguments.namespace,
-                    row.execution_id,
-                    dependencies=app._dependencies,  # noqa: SLF001
-                    carried=app._carried,  # noqa: SLF001
-                    source_digest=source_digest,
-                    is_waiting=row.public_state is PublicState.SUSPENDED,
-                    strict=arguments.strict or app._strict,  # noqa: SLF001
+                return await runner.check(
+                    row.execution_id, is_waiting=row.public_state is PublicState.SUSPENDED
                 )
         except ExecutionNotFound:  # The execution was deleted after it was listed.
             return None
 
-    async with open_engine(arguments, layers=[*filter(None, [app._codecs])]) as engine:  # noqa: SLF001
+    async with (
+        open_engine(arguments, layers=[*filter(None, [app._codecs])]) as engine,  # noqa: SLF001
+        _dry_runner(app, engine, arguments) as runner,
+    ):
         open_filter = ExecutionFilter(open=True, kind=arguments.kind)
         async for page in pages(engine, ListExecutionSummariesArgs(filter=open_filter)):
             rows = [row for row in page.executions if row.execution_kind in app.handlers]
             other_kinds.update(
                 row.execution_kind for row in page.executions if row.execution_kind not in app.handlers
             )
-            with redirect_stdout(sys.stderr), unlogged_outcomes(), reading_from(engine, app._engines):  # noqa: SLF001
-                findings = await asyncio.gather(*(check_one(engine, row) for row in rows))
+            with redirect_stdout(sys.stderr):
+                findings = await asyncio.gather(*(check_one(runner, row) for row in rows))
             for row, finding in zip(rows, findings, strict=True):
                 checked += finding is None or finding.held_back
                 if finding is None:
@@ -94,3 +90,20 @@ async def _check_all(app: FlowFabric, arguments: Namespace, unjournalled: set[st
     summary = f"{checked} unfinished runs checked, {held_back} would be held back or go wrong"
     print_note(f"{summary}, and {unchecked} could not be checked" if unchecked else summary)
     return REFUSED if held_back else OK
+
+
+@asynccontextmanager
+async def _dry_runner(app: FlowFabric, engine: AnyEngine, arguments: Namespace) -> AsyncIterator[DryRunner]:
+    runner = DryRunner(
+        engine,
+        app.handlers,
+        arguments.namespace,
+        dependencies=app._dependencies,  # noqa: SLF001
+        carried=app._carried,  # noqa: SLF001
+        source_digest=source_digest_of(app.handlers),
+        strict=arguments.strict or app._strict,  # noqa: SLF001
+    )
+    with unlogged_outcomes(), reading_from(engine, app._engines), ExitStack() as closing:  # noqa: SLF001
+        async with runner:
+            yield runner
+            closing.enter_context(redirect_stdout(sys.stderr))  # A dependency may print while it is closed.

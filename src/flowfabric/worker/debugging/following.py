@@ -44,11 +44,11 @@ from flowfabric.worker.runs.dry_run import (
     GRACE_S,
     PATIENCE_S,
     POLL_S,
+    DryRunner,
     ExpiredLease,
     Finding,
     ReadOnlyEngine,
     as_if_recorded,
-    dry_running,
     input_misfit,
     reading_from,
     unlogged_outcomes,
@@ -153,16 +153,16 @@ async def following(
             return
         lease = ExpiredLease(attempt.claim, time.monotonic())
         lease.observer = follower = _Follower(attempt, on_call)
-        async with dry_running(
-            follower,
-            lease,
+        runner = DryRunner(
+            cast("AnyEngine", attempt),
             app.handlers,
             attempt.recording.namespace,
             dependencies=app._dependencies,  # noqa: SLF001
             carried=app._carried,  # noqa: SLF001
             source_digest=source_digest_of(app.handlers),
             strict=app._strict,  # noqa: SLF001
-        ) as running:
+        )
+        async with runner, runner.running(follower, lease) as running:
             await follower.until_stopped(running, patience_s)
             yield _unless_undecoded(follower.judge(running), attempt)
 

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self, cast
 
 from flowfabric.codec import Undecodable
 from flowfabric.codec.untyped import plain_values
@@ -84,71 +84,108 @@ class Finding(NamedTuple):
     held_back: bool
 
 
-async def dry_run(
-    engine: AnyEngine,
-    handlers: Mapping[str, Handler[..., Any]],
-    namespace: str,
-    execution_id: str,
-    *,
-    dependencies: Sequence[Dependency] = (),
-    carried: CarriedVariables | None = None,
-    source_digest: str = "",
-    strict: bool | None = None,
-    is_waiting: bool = False,
-) -> Finding | None:
-    """Check whether these handlers can continue an execution. Return the problem, or None if they can.
+class DryRunner:
+    """Makes dry runs of an app's handlers. As in a worker, they share the worker-scoped dependencies."""
 
-    ``handlers`` must include a handler for the execution's kind. Code that does not fit the journal is a
-    problem in any app, and drift is one if the run is strict and the same source has recorded the call.
-    ``is_waiting`` says that the execution is suspended, so that its handler must reach a wait.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
-    with reading_values():
-        claim = await engine.execute(ReadNextClaimArgs(execution_id=execution_id), namespace=namespace)
-    handler = handlers[claim.execution_kind]
-    if finding := version_misfit(handler, claim):
-        return finding
-    if claim.is_masked:
-        return Finding(MASKED.format("input, notes or tags"), held_back=False)
-    with reading_values():
-        journal = await engine.execute(
-            ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
+    def __init__(
+        self,
+        engine: AnyEngine,
+        handlers: Mapping[str, Handler[..., Any]],
+        namespace: str,
+        *,
+        dependencies: Sequence[Dependency] = (),
+        carried: CarriedVariables | None = None,
+        source_digest: str = "",
+        strict: bool | None = None,
+    ) -> None:
+        self._engine, self._handlers, self._namespace = engine, handlers, namespace
+        self._runner = Runner(
+            cast("AnyEngine", ReadingEngine(engine)),
+            handlers,
+            namespace,
+            Outage(),
+            instance_id="check",
+            release="",
+            source_digest=source_digest,
+            strict=strict,
+            holds_misfits=True,
+            dependencies=dependencies,
+            carried=carried,
         )
-    if finding := input_misfit(handler, claim, journal):
-        return finding
-    if claim.rollback or not (claim.version and (journal.entries or is_waiting) and handler.takes_task):
-        # There is nothing to compare with the handler's code, and calling a handler that has no steps would
-        # really do its work.
-        return None
-    if journal.is_masked:
-        return Finding(MASKED.format("journal"), held_back=False)
 
-    read_only, lease = ReadOnlyEngine(engine, journal), ExpiredLease(claim, time.monotonic())
-    lease.is_waiting = is_waiting
-    async with dry_running(
-        read_only,
-        lease,
-        handlers,
-        namespace,
-        dependencies=dependencies,
-        carried=carried,
-        source_digest=source_digest,
-        strict=strict,
-    ) as running:
-        until = time.monotonic() + PATIENCE_S
-        while not running.done() and time.monotonic() < until:
-            await asyncio.wait([running], timeout=POLL_S)
-            if (run := read_only.stopped_in) is not None:
-                until = min(until, time.monotonic() + GRACE_S)
-                await run.settle()
-                if not (run.has_busy_steps() or busy_branch_names(run)):
-                    break
-        is_too_slow = not running.done() and read_only.stopped_in is None
-    if is_too_slow:
-        return Finding(f"its code outside of steps took more than {PATIENCE_S:g} s", held_back=False)
-    return read_only.finding
+    async def __aenter__(self) -> Self:
+        await self._runner.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._runner.close()
+
+    async def check(self, execution_id: str, *, is_waiting: bool = False) -> Finding | None:
+        """Check whether the handlers can continue an execution. Return the problem, or None if they can.
+
+        There must be a handler for the execution's kind. Code that does not fit the journal is a problem in
+        any app, and drift is one if the run is strict and the same source has recorded the call.
+        ``is_waiting`` says that the execution is suspended, so that its handler must reach a wait.
+
+        Raises:
+            ExecutionNotFound: there is no such execution.
+        """
+        engine, namespace = self._engine, self._namespace
+        with reading_values():
+            claim = await engine.execute(ReadNextClaimArgs(execution_id=execution_id), namespace=namespace)
+        handler = self._handlers[claim.execution_kind]
+        if finding := version_misfit(handler, claim):
+            return finding
+        if claim.is_masked:
+            return Finding(MASKED.format("input, notes or tags"), held_back=False)
+        with reading_values():
+            journal = await engine.execute(
+                ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
+            )
+        if finding := input_misfit(handler, claim, journal):
+            return finding
+        if claim.rollback or not (claim.version and (journal.entries or is_waiting) and handler.takes_task):
+            # There is nothing to compare with the handler's code, and calling a handler that has no steps
+            # would really do its work.
+            return None
+        if journal.is_masked:
+            return Finding(MASKED.format("journal"), held_back=False)
+
+        read_only, lease = ReadOnlyEngine(engine, journal), ExpiredLease(claim, time.monotonic())
+        lease.is_waiting = is_waiting
+        async with self.running(read_only, lease) as running:
+            until = time.monotonic() + PATIENCE_S
+            while not running.done() and time.monotonic() < until:
+                await asyncio.wait([running], timeout=POLL_S)
+                if (run := read_only.stopped_in) is not None:
+                    until = min(until, time.monotonic() + GRACE_S)
+                    await run.settle()
+                    if not (run.has_busy_steps() or busy_branch_names(run)):
+                        break
+            is_too_slow = not running.done() and read_only.stopped_in is None
+        if is_too_slow:
+            return Finding(f"its code outside of steps took more than {PATIENCE_S:g} s", held_back=False)
+        return read_only.finding
+
+    @asynccontextmanager
+    async def running(
+        self, read_only: ReadOnlyEngine, lease: ExpiredLease
+    ) -> AsyncIterator[asyncio.Task[object]]:
+        """Start a handler and yield its asyncio task. At the end of the block, it loses its lease."""
+        threads = lease.threads = set()
+        running = self._runner.with_engine(cast("AnyEngine", read_only)).run(
+            lease, Slots(1, lambda: None).take()
+        )
+        try:
+            yield running
+        finally:
+            read_only.close()
+            await asyncio.wait([running], timeout=GRACE_S)
+            running.cancel()
+            # A pool's thread that makes a call while the event loop closes would keep the process alive.
+            until = time.monotonic() + GRACE_S
+            while (threads or not running.done()) and time.monotonic() < until:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
 
 
 def version_misfit(handler: Handler[..., Any], claim: ClaimedWork) -> Finding | None:
@@ -173,48 +210,6 @@ def input_misfit(handler: Handler[..., Any], claim: ClaimedWork, journal: Journa
     except Undecodable as error:
         return Finding(type_misfit(f"the input does not fit the handler's type: {error}"), held_back=True)
     return None
-
-
-@asynccontextmanager
-async def dry_running(
-    read_only: ReadOnlyEngine,
-    lease: ExpiredLease,
-    handlers: Mapping[str, Handler[..., Any]],
-    namespace: str,
-    *,
-    dependencies: Sequence[Dependency],
-    carried: CarriedVariables | None,
-    source_digest: str,
-    strict: bool | None,
-) -> AsyncIterator[asyncio.Task[object]]:
-    """Start a handler and yield its asyncio task. At the end of the block, it loses its lease."""
-    runner = Runner(
-        cast("AnyEngine", read_only),
-        handlers,
-        namespace,
-        Outage(),
-        instance_id="check",
-        release="",
-        source_digest=source_digest,
-        strict=strict,
-        holds_misfits=True,
-        dependencies=dependencies,
-        carried=carried,
-    )
-    await runner.start()
-    threads = lease.threads = set()
-    running = runner.run(lease, Slots(1, lambda: None).take())
-    try:
-        yield running
-    finally:
-        read_only.close()
-        await asyncio.wait([running], timeout=GRACE_S)
-        running.cancel()
-        # A pool's thread that makes a call while the event loop closes would keep the process from exiting.
-        until = time.monotonic() + GRACE_S
-        while (threads or not running.done()) and time.monotonic() < until:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
-        await runner.close()
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sys
 from contextlib import suppress
+from copy import copy as shallow_copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -143,6 +144,12 @@ class Runner:
             strict,
             holds_misfits,
         )
+
+    def with_engine(self, engine: AnyEngine) -> Runner:
+        """Return a runner that uses another engine, and shares everything else with this started one."""
+        twin = shallow_copy(self)
+        twin._engine = engine  # noqa: SLF001
+        return twin
 
     def rerun_at_end(self) -> FinalReruns:
         """Make the app strict, and re-run each handler at its end; see ``final_rerun``."""
