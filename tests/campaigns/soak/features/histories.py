@@ -46,7 +46,9 @@ async def corrected_input_and_deletion(case):
     key = f"{case.name}/first"
     run = await case.call(ff.submit, halve, case.job(number=3), idempotency_key=key)
     case.expect("the first end", (await case.call(run.wait)).public_state.value, "failed")
-    await case.call(run.replay, input=case.job(number=4), if_repeated=errors.ExecutionNotTerminal)
+    await case.call(
+        run.replay, input=case.job(number=4), keep_journal=False, if_repeated=errors.ExecutionNotTerminal
+    )
     case.expect("the result", await case.call(run.result), 2)
     await case.call(run.delete, "erasure", if_repeated=errors.ExecutionNotFound)
     await case.expect_refusal(errors.ExecutionNotFound, run.view)

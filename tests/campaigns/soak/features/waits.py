@@ -2,8 +2,8 @@
 
 import asyncio
 
-from flowfabric import ApprovalRequest, SignalTimeout, Task, errors
-from tests.campaigns.soak.app import Job, ff, handler, record, step
+from flowfabric import ApprovalRequest, SignalTimeout, SyncTask, Task, errors
+from tests.campaigns.soak.app import Job, ff, handler, plain_step, record, step
 from tests.campaigns.soak.cases import feature
 from tests.campaigns.soak.tries import CLOCK_SLACK_S, recorded_spans
 
@@ -66,10 +66,30 @@ async def talker(task: Task, job: Job) -> list[int]:
     return heard
 
 
+@handler()
+def plain_talker(task: SyncTask, job: Job) -> list[int]:
+    heard = []
+    for turn in range(TURNS):
+        number = task.wait_for_signal("say", payload_type=int).payload
+        heard.append(plain_step(task, f"reply {turn}", number))
+        if turn % 10 == 9:
+            task.sleep(0.2)
+    return heard
+
+
 @feature()
 async def long_conversation(case):
+    await converse(case, talker)
+
+
+@feature()
+async def long_plain_conversation(case):
+    await converse(case, plain_talker)
+
+
+async def converse(case, partner):
     """The handler stays in memory between turns, until its worker dies or another worker takes a turn."""
-    run, numbers = await case.submit(talker), case.random.sample(range(1, 1_000), TURNS)
+    run, numbers = await case.submit(partner), case.random.sample(range(1, 1_000), TURNS)
     for number in numbers:
         await case.call(run.signal, "say", number, idempotency_key=str(number))
         await asyncio.sleep(case.random.choice([0, 0.1, 0.2]))
