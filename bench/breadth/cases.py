@@ -155,9 +155,10 @@ def celery_task(url: str) -> Iterator[tuple[sync.FlowFabric, object]]:
 
     from flowfabric.integrations.celery import attach
 
-    app = Celery("bench", broker="memory://", backend="cache+memory://", set_as_current=False)
-    app.conf.update(worker_pool="threads", worker_concurrency=8)
-    with sync.FlowFabric(url) as ff:
+    with sync.FlowFabric(url) as ff, tempfile.TemporaryDirectory() as folder:
+        # Celery's cache backends read a chord's whole header for each member, which would hide all else.
+        app = Celery("bench", broker="memory://", backend=f"file://{folder}", set_as_current=False)
+        app.conf.update(worker_pool="threads", worker_concurrency=8)
         attach(app, ff)
 
         @app.task(name="echo", shared=False)
