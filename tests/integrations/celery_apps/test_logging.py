@@ -105,3 +105,21 @@ def test_a_handler_that_setup_logging_has_removed_stays_removed(tmp_path, pool):
         running.ask(BILL)
         running.stop()
     assert "shop: billed" not in running.log()
+
+
+BLOCKING_HANDLER = """
+import asyncio, logging
+
+class Rows(logging.Handler):
+    def emit(self, record):
+        Path("loop").write_text(str(asyncio._get_running_loop()))
+
+logging.getLogger("celery.worker.strategy").setLevel(logging.INFO)
+logging.getLogger("celery.worker.strategy").addHandler(Rows())
+"""
+
+
+def test_a_handler_of_celerys_log_is_not_called_on_the_event_loop(tmp_path):
+    with worker(tmp_path, BLOCKING_HANDLER) as running:
+        running.ask("1")
+    assert (tmp_path / "loop").read_text() == "None"

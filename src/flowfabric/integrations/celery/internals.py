@@ -33,6 +33,8 @@ FAILS_CHORD_BODY: Final = ("chord_error_from_stack",)
 
 # Sending
 
+_strategy_log: Final = logging.getLogger("celery.worker.strategy")
+
 
 def replace_producer(app: Any, is_moved: Callable[[str], bool], publish: Callable[..., None]) -> None:
     """Let Celery's sender give the moved tasks' messages to ``publish``, unless that has been done."""
@@ -297,10 +299,10 @@ def error_of(info: Any) -> tuple[BaseException, str]:
 
 
 def is_plain(app: Any, message: Message) -> bool:
-    """Return whether receiving a message calls no request class, receiver or decoder of the application."""
+    """Return whether receiving a message calls no request class, receiver, decoder or log handler."""
     task = app.tasks.get(message.headers["task"])
     is_celerys = task is not None and task.Request == DEFAULT_REQUEST and not signals.task_received.receivers
-    return is_celerys and message.is_plain_json
+    return is_celerys and message.is_plain_json and not _strategy_log.isEnabledFor(logging.INFO)
 
 
 class Delivery:
@@ -364,7 +366,7 @@ class Delivery:
             "kwargs": request.kwargsrepr,
             "eta": request.eta,
         }
-        logging.getLogger("celery.worker.strategy").info(LOG_RECEIVED, data, extra={"data": data})
+        _strategy_log.info(LOG_RECEIVED, data, extra={"data": data})
         if request.expires and datetime.now(UTC) > request.expires:
             return False
         signals.task_received.send(sender=consumer, request=request)
