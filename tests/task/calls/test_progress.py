@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import time
 
 import pytest
 
@@ -133,3 +134,30 @@ async def test_a_cancellation_stops_a_sync_step_that_reports(app):  # noqa: F811
         await until(lambda: did)
         await run.cancel()
         await until(lambda: "stopped" in did)
+
+
+@pytest.mark.realtime
+async def test_the_report_of_a_phase_is_stored_before_the_phase_blocks_the_loop(app, monkeypatch):  # noqa: F811
+    stored, seen, execute = [None], [], app.engine.execute
+
+    async def note(command, **options):
+        result = await execute(command, **options)
+        stored.append(getattr(command, "progress_message", stored[-1]))
+        return result
+
+    monkeypatch.setattr(app.engine, "execute", note)
+    monkeypatch.setattr(progress, "WAIT_S", 60)
+
+    @app.handler
+    async def handler(task: Task) -> None:
+        async def work():
+            for phase in ("load", "join", "save"):
+                await task.progress(message=phase)
+                seen.append(stored[-1])
+                time.sleep(progress.INTERVAL_S)  # noqa: ASYNC251
+
+        await task.step("work", work)
+
+    async with working(app):
+        await ended(await app.submit(handler))
+    assert seen == ["load", "join", "save"]

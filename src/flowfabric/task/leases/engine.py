@@ -163,8 +163,7 @@ class LeasedEngine:
             return
         lease.require_write()
         check(report)
-        lease.progress.add(report)
-        await asyncio.sleep(0)  # A step that awaits nothing else must not keep its reports from being sent.
+        await lease.progress.add(report)
 
     async def shield(self, step: Try, run: BranchingRun) -> None:
         """Make a cancellation wait for a step's try, or raise if the run is ending already."""

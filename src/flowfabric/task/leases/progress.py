@@ -7,6 +7,7 @@ so no frame, result or outcome overtakes it.
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 INTERVAL_S: Final = 0.1
 """The time from sending one report to sending the next, unless another command is waiting."""
+WAIT_S: Final = 0.05
+"""The longest time that a step waits for a report that follows a pause."""
 
 
 class ProgressBuffer:
@@ -44,20 +47,32 @@ class ProgressBuffer:
         """The future that ends when the latest report is stored or refused."""
         self._sending: asyncio.Task[None] | None = None
         self._is_awaited = asyncio.Event()
+        self._added_at = -math.inf
 
-    def add(self, report: UpdateProgressArgs) -> None:
-        """Store a report soon. The fields that it omits keep their values."""
+    async def add(self, report: UpdateProgressArgs) -> None:
+        """Store a report soon. The fields that it omits keep their values.
+
+        A step that reports seldom may go on to block the event loop, so it waits briefly for the store.
+        """
+        loop = asyncio.get_running_loop()
         if (earlier := self._latest) is not None:
             if report.progress_pct is None:
                 report = replace(report, progress_pct=earlier.progress_pct)
             if report.progress_message is None:
                 report = replace(report, progress_message=earlier.progress_message)
         else:
-            self._stored = asyncio.get_running_loop().create_future()
+            self._stored = loop.create_future()
         self._latest = report
         if self._sending is None:
             with engine_code():
                 self._sending = asyncio.create_task(self._send_all(), name="flowfabric progress")
+        if loop.time() - self._added_at >= INTERVAL_S:
+            assert self._stored is not None
+            self._is_awaited.set()
+            with engine_code():
+                await asyncio.wait([self._stored], timeout=WAIT_S)
+        self._added_at = loop.time()
+        await asyncio.sleep(0)  # A step that awaits nothing else must not keep its reports from being sent.
 
     async def flush(self) -> None:
         """Wait until the reports so far are stored or refused, however many follow them."""
