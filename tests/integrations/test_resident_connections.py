@@ -7,7 +7,7 @@ from django.db import connection, connections, models, transaction
 from flask import Flask, current_app
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, text
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 from flowfabric import SyncTask
 from flowfabric.integrations.flask import init_app
@@ -135,6 +135,39 @@ def test_an_open_scoped_session_means_a_re_run(tmp_path, commits, starts):
         return value
 
     assert starts_of(FlowFabric(), code) == (starts, "a")
+    engine.dispose()
+
+
+@pytest.mark.parametrize(("expires", "starts"), [(True, 1), (False, 2)])
+def test_a_step_after_a_wait_reads_no_row_from_before_it(tmp_path, expires, starts):
+    class Base(DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        state: Mapped[str]
+
+    Base.metadata.create_all(engine := create_engine(f"sqlite:///{tmp_path}/shop.db"))
+    session, uncollected = scoped_session(sessionmaker(engine, expire_on_commit=expires)), []
+
+    def store(state):
+        with engine.begin() as other:
+            other.execute(text("REPLACE INTO orders VALUES (1, :state)"), {"state": state})
+
+    def read():
+        uncollected.append(session.get(Order, 1))
+        state = uncollected[-1].state
+        session.commit()
+        return state
+
+    def code(task):
+        task.step("before", read)
+        task.sleep(1)
+        return task.step("after", read)
+
+    store("open")
+    assert starts_of(FlowFabric(), code, lambda: store("paid")) == (starts, "paid")
     engine.dispose()
 
 

@@ -3,6 +3,7 @@
 Django and SQLAlchemy's ``scoped_session`` bind a connection to a thread, and rely on the thread's end to
 release it. The thread of a resident handler does not end. So its Django connections are closed, which loses
 nothing unless the handler's own code depends on the session, and no SQLAlchemy connection may be checked out.
+Nor may a session keep rows past its commit, because a later step would get them instead of current ones.
 
 These functions import neither library.
 """
@@ -39,10 +40,13 @@ class HeldConnections:
         self._is_inside_step = is_inside_step
         self._checkouts: WeakSet[Any] = WeakSet()
         self._cursors: WeakSet[Any] = WeakSet()
+        self._sessions: WeakSet[Any] = WeakSet()
         self._has_session_state = False
         _current.set(self)
         if "sqlalchemy.pool" in sys.modules:
             _watch_sqlalchemy()
+        if "sqlalchemy.orm" in sys.modules:
+            _watch_sessions()
         if is_django_ready():
             _watch_django()
 
@@ -55,6 +59,8 @@ class HeldConnections:
         """Describe the connection that the run holds, or return an empty text if there is none."""
         if any(checkout.dbapi_connection is not None for checkout in self._checkouts):
             return "a SQLAlchemy session or connection of it is open"
+        if any(not session.expire_on_commit and session.identity_map for session in self._sessions):
+            return "a SQLAlchemy session of it has expire_on_commit=False, and is not closed"
         if self.needs_django_session:
             return "it uses raw SQL or an open cursor of Django outside steps"
         return ""
@@ -62,6 +68,10 @@ class HeldConnections:
     def note_checkout(self, connection: Any) -> None:
         """Note a connection from one of SQLAlchemy's pools."""
         self._checkouts.add(connection)
+
+    def note_session(self, session: Any) -> None:
+        """Note a SQLAlchemy session that has begun a transaction."""
+        self._sessions.add(session)
 
     def note_statement(self, connection: Any, cursor: Any) -> None:
         """Note a statement on one of Django's connections."""
@@ -79,6 +89,15 @@ def _watch_sqlalchemy() -> None:
             held.note_checkout(proxy)
 
     import_module("sqlalchemy.event").listen(import_module("sqlalchemy.pool").Pool, "checkout", note)
+
+
+@cache
+def _watch_sessions() -> None:
+    def note(session: Any, _transaction: object, _connection: object) -> None:
+        if (held := _current.get()) is not None:
+            held.note_session(session)
+
+    import_module("sqlalchemy.event").listen(import_module("sqlalchemy.orm").Session, "after_begin", note)
 
 
 @cache
