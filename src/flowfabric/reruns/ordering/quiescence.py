@@ -30,7 +30,7 @@ class Quiescence:
         rested_at: the code's ``moves`` when it was last found quiescent.
     """
 
-    is_scheduled = False
+    is_scheduled = _polls_for_thread = False
     rested_at = _seen_moves = _iterations = 0
     _iterations_max = ITERATIONS_MAX
     _poll: asyncio.TimerHandle | None = None
@@ -48,6 +48,7 @@ class Quiescence:
     def schedule_later(self) -> None:
         """Schedule a check after a short time, for a change that causes no callback."""
         self.pause()
+        self._polls_for_thread = False
         self._poll = self._code.run.loop.call_later(POLL_S, self.schedule, context=self._context)
 
     def is_reached(self) -> bool:
@@ -64,7 +65,10 @@ class Quiescence:
         self._iterations = 0
         if self._code.has_running_thread:
             self.schedule_later()
+            self._polls_for_thread = True
             return False
+        if self._polls_for_thread:
+            self.pause()  # Its check would make the gate busy, which can keep a handler from being paused.
         self.rested_at = self._code.moves
         return True
 
