@@ -24,4 +24,4 @@ def cache_options(mode, seed=0):
         return admit(cache, resident)
 
     with mock.patch.object(RunCache, "admit", admit_briefly if mode == "evicting" else admit):
-        yield {} if mode == "off" else EVERY_RUN
+        yield {"journal_cache_mb": 0} if mode == "off" else EVERY_RUN

@@ -85,13 +85,14 @@ async def test_a_simulation_stops_re_running_a_long_loop_but_a_strict_one_re_run
     @ff.handler
     async def poll(task: Task) -> int:
         starts.append(None)
+        await task.gather(*(task.step("read", int) for _ in range(100)))
         for _ in range(150):
             await task.sleep(1)
         return next(numbers)
 
     async with simulate(ff):
         await (await ff.submit(poll)).result()
-    assert 60 < len(starts) < 70
+    assert len(starts) == 33
     async with simulate(ff, strict=True):
         with pytest.raises(Stuck, match="returns another result"):
             await (await ff.submit(poll)).result()

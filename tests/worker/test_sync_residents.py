@@ -3,7 +3,7 @@
 import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -82,6 +82,24 @@ def beside_a_generator(task):
     del opened
 
 
+def rows_of(context):
+    with context:
+        yield
+
+
+def over_a_generator(task):
+    for _ in enumerate(row for row in rows_of(nullcontext())):
+        task.wait_for_signal("say")
+
+
+def after_a_generator(task):
+    with contextmanager(rows_of)(nullcontext()):
+        for _ in rows_of(nullcontext()):
+            break
+    for _ in (number for number in range(1)):
+        task.wait_for_signal("say")
+
+
 def catching_exceptions(task):
     try:
         task.wait_for_signal("say")
@@ -106,9 +124,10 @@ def in_a_pool(task):
     [
         (catching_exceptions, None, True),
         (catching_exceptions, False, False),
+        (after_a_generator, None, True),
         *[
             (code, one, bool(one))
-            for code in (in_with, in_a_branchs_with, beside_a_generator)
+            for code in (in_with, in_a_branchs_with, beside_a_generator, over_a_generator)
             for one in (None, True)
         ],
         (in_a_step, True, False),

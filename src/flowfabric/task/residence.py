@@ -12,7 +12,7 @@ The suspension is stored exactly as for a handler that is re-run, so the paused 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from flowfabric.frameworks.django import close_connections
 from flowfabric.reruns.awaits import State, context_of
@@ -25,24 +25,33 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.frameworks.held_connections import HeldConnections
     from flowfabric.reruns.activity import WorkerSlot
+    from flowfabric.reruns.lifetimes.thread_generators import ThreadGenerators
     from flowfabric.task.leases.lease import Lease
     from flowfabric.task.runtime import Runtime
 
 
-def rerun_cause(runtime: Runtime, connections: HeldConnections | None, *, may_hold_resources: bool) -> str:
+class ThreadHoldings(NamedTuple):
+    """The resources of a sync handler that its frames do not show."""
+
+    connections: HeldConnections
+    generators: ThreadGenerators
+
+
+def rerun_cause(runtime: Runtime, holdings: ThreadHoldings | None, *, may_hold_resources: bool) -> str:
     """Return why a handler that has just released its lease cannot be paused, or ``""`` if it can.
 
     Args:
         runtime: the handler run.
-        connections: a sync handler's use of database connections.
+        holdings: those of a sync handler.
         may_hold_resources: whether the handler may be paused inside blocks that have cleanup code, with open
             connections, and while its branches wait for locks or queues.
     """
     journal, run, waits = runtime.journal, runtime.run, runtime.waits.pending()
-    if not may_hold_resources and (place := cleanup_place(run)):
-        return f"it waits inside `with` or `try` in {place}"
-    if not may_hold_resources and connections is not None and (held := connections.obstacle()):
-        return held
+    if not may_hold_resources:
+        if place := cleanup_place(run) or (holdings and holdings.generators.cleanup_place()):
+            return f"it waits inside `with` or `try` in {place}"
+        if holdings and (held := holdings.connections.obstacle()):
+            return held
     if runtime.has_read_lease:
         return "it reads task.resumed, task.fence, task.notes or task.resume_signals() outside steps"
     if len(journal.logs) > 1:  # A re-run restarts a step that waits, which has a log of its own.
@@ -71,14 +80,14 @@ class PausedRun:
         threads: the number of its parked threads.
     """
 
-    def __init__(self, runtime: Runtime, connections: HeldConnections | None) -> None:
+    def __init__(self, runtime: Runtime, holdings: ThreadHoldings | None) -> None:
         self._journal, self._run, self._waits = runtime.journal, runtime.run, runtime.waits
         self._contexts = [task.get_context() for task in self._run.tasks()]
         self._gate = self._journal.root_log.gate
         self._gate.pause()
         self._run.is_over = True
         self.threads = self._run.park()
-        if connections is not None and not connections.needs_django_session:
+        if holdings and not holdings.connections.needs_django_session:
             self._run.run_in_waiting_threads(close_connections)
         self._moves, self._blocked = self._gate.code.moves, self._waits.pending()
 

@@ -63,13 +63,13 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
     That is the case inside ``with``, ``async with`` and ``try`` with ``finally``, and inside a ``try`` that
     catches more than ``Exception``. Unfinished generators that the task's frames hold are checked too.
     """
-    return bool(_cleanup_place_in([task.get_coro()]))
+    return bool(cleanup_place_in([task.get_coro()]))
 
 
 def cleanup_place(run: BranchingRun) -> str:
     """Return where interrupting a handler whose tasks and threads are blocked may run its code, or ``""``.
 
-    Of a thread's generators, only those in variables can be seen.
+    Of a thread's generators, only those in variables can be seen; ``thread_generators`` has the others.
     """
     pending: list[Any] = [task.get_coro() for task in run.tasks()]
     for frame in _thread_frames(run):
@@ -77,14 +77,15 @@ def cleanup_place(run: BranchingRun) -> str:
             if _intercepts_interrupts(frame):
                 return _place_of(frame)
             pending += _generators_in(list(frame.f_locals.values()))
-    return _cleanup_place_in(pending)
+    return cleanup_place_in(pending)
 
 
 def _place_of(frame: FrameType) -> str:
     return f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
 
 
-def _cleanup_place_in(pending: list[Any]) -> str:
+def cleanup_place_in(pending: list[Any]) -> str:
+    """Return where closing these coroutines and generators may run cleanup code, or ``""``."""
     seen: set[int] = set()
     while pending:
         match suspended := pending.pop():
@@ -162,7 +163,7 @@ def _generators_in(holder: object, depth: int = 0) -> Iterator[object]:
 
 
 def _intercepts_interrupts(frame: FrameType) -> bool:
-    names = _caught_at(frame.f_code, frame.f_lasti)
+    names = caught_at(frame.f_code, frame.f_lasti)
     if names is None:
         return True
     for first, *attributes in names:
@@ -177,7 +178,7 @@ def _intercepts_interrupts(frame: FrameType) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def _caught_at(code: CodeType, offset: int) -> tuple[DottedName, ...] | None:
+def caught_at(code: CodeType, offset: int) -> tuple[DottedName, ...] | None:
     """Return the names in the ``except`` clauses around an instruction, or None if other code may run."""
     bytecode = dis.Bytecode(code)
     table = getattr(bytecode, "exception_entries", None)

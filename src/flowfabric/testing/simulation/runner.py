@@ -68,8 +68,8 @@ In the same case, ``RECURRING_MS_MAX`` limits the simulated time that the wait m
 """
 HOLD_BACKS_MAX: Final = 20
 """The same limit if each awaited run has been held back at every try, which by then comes once an hour."""
-RERUN_ENTRIES: Final = 64
-"""The length of a journal up to which every wait re-runs its handler, at a quadratic cost."""
+RERUN_WAITS: Final = 32
+"""The number of a run's waits that always re-run its handler, at a quadratic cost."""
 JUMPS_MAX: Final = 20_000
 """The number of clock jumps after which waiting for a run raises ``Stuck``, even if one-off timers remain.
 
@@ -140,8 +140,7 @@ def simulate(
         strict: whether to re-run each handler once at its end, and to override an app's ``strict=False``.
             Waiting for a run that has broken the contract then raises ``Stuck``.
         options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
-            ``journal_cache_min_entries`` defaults to 64: every wait re-runs the handler, until it has
-            recorded that many calls.
+            Unless you set ``journal_cache_min_entries``, a run's first 32 waits re-run its handler.
 
     Raises:
         InvalidInput: ``now`` has no time zone.
@@ -400,7 +399,6 @@ class Simulation:
         routes = [handler.policy.routing_requirements for handler in app.handlers.values() if handler.policy]
         defaults = {
             "capabilities": {name for route in routes if route for name in route.required_capabilities},
-            "journal_cache_min_entries": RERUN_ENTRIES,
             "release": f"simulated-{list(self._apps).index(app)}-{len(app.handlers)}",
         }
         app._engines.simulated = self._worker_engine
@@ -409,6 +407,9 @@ class Simulation:
             worker = app.worker(**defaults | self._options | {"max_idle_s": None, "max_time_s": None})
         finally:
             app._engines.simulated = self._app_engine
+        if "journal_cache_min_entries" not in self._options:
+            cache = worker._runner.cache
+            cache.limits = cache.limits._replace(first_lease=RERUN_WAITS + 1)
         self._final_reruns = worker._runner.rerun_at_end() if self._is_strict else None
         self._kinds = dict(app.handlers)
         self._worker = started = SimulatedWorker(worker, self._context.copy())

@@ -17,7 +17,8 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.frameworks.held_connections import HeldConnections
 from flowfabric.frameworks.sentry import current_scopes, use_scopes
 from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.residence import PausedRun, release_journal, rerun_cause
+from flowfabric.reruns.lifetimes.thread_generators import ThreadGenerators
+from flowfabric.task.residence import PausedRun, ThreadHoldings, release_journal, rerun_cause
 from flowfabric.worker.runs.journals import JournalCopy, size_of
 from flowfabric.worker.runs.outcomes import Outcome, Released
 
@@ -40,12 +41,16 @@ WRITTEN_SHARE: Final = 8
 
 
 class CacheLimits(NamedTuple):
-    """The limits of a worker's cache; see ``WorkerOptions``. The defaults turn the cache off."""
+    """The limits of a worker's cache; see ``WorkerOptions``. The defaults turn the cache off.
+
+    ``first_lease`` is the number of the first lease under which a handler may stay in memory.
+    """
 
     journal_bytes: int = 0
     min_entries: int = 0
     residents: int = 0
     idle_s: float = 0.0
+    first_lease: int = 0
 
 
 def may_reside(handler: Handler[..., Any], lease: Lease, providers: Providers) -> bool:
@@ -94,7 +99,7 @@ class Resident:
         self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
-        self._connections: HeldConnections | None = None
+        self._holdings: ThreadHoldings | None = None
         self._has_waited = False
         self._is_confirmed = False
         """Whether a claim that names this worker in ``cached_by`` proves that ``_written`` is stored."""
@@ -110,7 +115,7 @@ class Resident:
         current_guard.set(self.leased)
         self.lease.task = asyncio.current_task()
         if not self.handler.is_async:
-            self._connections = HeldConnections(is_inside_step)
+            self._holdings = ThreadHoldings(HeldConnections(is_inside_step), ThreadGenerators())
         try:
             self._outcome = await self._invocation.run()
         finally:
@@ -174,10 +179,10 @@ class Resident:
         if runtime is None or self._written is None or not self.lease.is_cached:
             return False
         holds = bool(self.handler.resident)
-        self.lease.rerun_cause = rerun_cause(runtime, self._connections, may_hold_resources=holds)
+        self.lease.rerun_cause = rerun_cause(runtime, self._holdings, may_hold_resources=holds)
         if self.lease.rerun_cause:
             return False
-        paused = PausedRun(runtime, self._connections)
+        paused = PausedRun(runtime, self._holdings)
         self._paused, self._is_confirmed = paused, confirmed == len(self._written)
         if not self._admit(self):
             self._paused = None

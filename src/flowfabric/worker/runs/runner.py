@@ -362,7 +362,8 @@ class Runner:
                 return failed
         limits = self.cache.limits
         keeps_handlers = limits.residents and limits.journal_bytes and not worker.broken_hooks
-        if not (keeps_handlers and may_reside(handler, lease, worker.providers)):
+        is_too_early = lease.claim.lease_epoch < limits.first_lease
+        if is_too_early or not (keeps_handlers and may_reside(handler, lease, worker.providers)):
             return await Invocation(worker, handler, leased, slot, entries, rehearsal=rehearsal).run()
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         return await Resident(
