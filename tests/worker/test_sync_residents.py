@@ -88,6 +88,8 @@ def rows_of(context):
 
 
 def over_a_generator(task):
+    with contextmanager(rows_of)(nullcontext()):
+        pass
     for _ in enumerate(row for row in rows_of(nullcontext())):
         task.wait_for_signal("say")
 

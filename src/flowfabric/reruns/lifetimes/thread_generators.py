@@ -56,15 +56,13 @@ def _watch() -> bool:
 
 
 def _note_yield(code: CodeType, offset: int, _value: object) -> object:
-    frame: Any = sys._getframe(1)  # noqa: SLF001 - the frame that yields
     if (id(code), offset) not in _watched:
-        # The generator of a context manager is found through the `with` block that has entered it.
-        is_entered = frame.f_back is not None and frame.f_back.f_globals.get("__name__") == "contextlib"
-        is_ours = str(frame.f_globals.get("__name__")).startswith("flowfabric.")
+        is_ours = str(sys._getframemodulename(1)).startswith("flowfabric.")  # noqa: SLF001
         is_plain = code.co_name == "<genexpr>" or not code.co_flags & inspect.CO_GENERATOR
-        if is_entered or is_ours or is_plain or caught_at(code, offset) == ():
+        if is_ours or is_plain or caught_at(code, offset) == ():
             return sys.monitoring.DISABLE
         _watched.add((id(code), offset))
-    if (generators := _started.get()) is not None:
-        generators.add(frame.f_generator)
+    # The generator of a context manager is found through the `with` block that has entered it.
+    if (generators := _started.get()) is not None and sys._getframemodulename(2) != "contextlib":  # noqa: SLF001
+        generators.add(sys._getframe(1).f_generator)  # noqa: SLF001
     return None
