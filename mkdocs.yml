@@ -46,6 +46,7 @@ nav:
       - systems.md
   - Writing handlers:
       - handlers.md
+      - steps.md
       - values.md
       - codecs.md
       - retries.md
@@ -55,6 +56,7 @@ nav:
       - processes.md
       - testing.md
       - versions.md
+      - long-runs.md
   - Coordinating work:
       - branches.md
       - children.md
@@ -77,6 +79,7 @@ nav:
       - celery.md
       - model-sdks.md
       - pydantic-ai.md
+      - agent-frameworks.md
       - mcp.md
       - transactions.md
       - database-steps.md
@@ -92,11 +95,13 @@ nav:
       - inspecting.md
       - failures.md
       - deleting.md
+      - retention.md
       - debugging.md
       - troubleshooting.md
       - backup.md
       - security.md
       - upgrading.md
+      - older-stores.md
       - compatibility.md
       - repository/SECURITY.md
   - Examples:
@@ -107,53 +112,6 @@ nav:
       - repository/examples/large_files/README.md
       - repository/examples/deployment/README.md
   - Reference:
-      - Writing handlers:
-          - reference/handlers.md
-          - reference/steps.md
-          - reference/values.md
-          - reference/codecs.md
-          - reference/retries.md
-          - reference/following.md
-          - reference/dependencies.md
-          - reference/processes.md
-          - reference/testing.md
-          - reference/versions.md
-      - Coordinating work:
-          - reference/branches.md
-          - reference/children.md
-          - reference/flows.md
-          - reference/locks.md
-          - reference/signals.md
-          - reference/approvals.md
-          - reference/schedules.md
-      - Limits and cost:
-          - reference/limits.md
-          - reference/quotas.md
-          - reference/overrides.md
-      - Integrations:
-          - reference/django.md
-          - reference/celery.md
-          - reference/model-sdks.md
-          - reference/pydantic-ai.md
-          - reference/transactions.md
-          - reference/database-steps.md
-          - reference/declarations.md
-          - reference/server.md
-          - reference/other-languages.md
-      - Operating:
-          - reference/stores.md
-          - reference/deployment.md
-          - reference/monitoring.md
-          - reference/page.md
-          - reference/inspecting.md
-          - reference/failures.md
-          - reference/deleting.md
-          - reference/debugging.md
-          - reference/backup.md
-          - reference/security.md
-          - reference/upgrading.md
-          - reference/older-stores.md
-      - reference/coming-from.md
       - reference/modules.md
       - reference/api.md
       - reference/low-level-api.md

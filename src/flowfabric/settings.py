@@ -223,9 +223,9 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d, or a longer "
-        "[declared period](deployment.md#declared-periods)",
+        "[declared period](../retention.md#declared-periods)",
         summary="how long to keep ended runs and flows, and the event log, such as `7d`, or `off`; "
-        "[stored periods](deployment.md#retention) replace it",
+        "[stored periods](../retention.md) replace it",
     ),
     Setting(
         name="failed_retention",
@@ -308,7 +308,7 @@ SERVER: Final = (
         variable="FF_USER_HEADER",
         rejects_empty=True,
         read=str,
-        summary="header in which a [proxy](security.md#sign-in-through-a-proxy) names the user whom it has "
+        summary="header in which a [proxy](../security.md#sign-in-through-a-proxy) names the user whom it has "
         "signed in, such as `X-Forwarded-Email`; needs `FF_PROXY_SECRET`",
     ),
     Setting(

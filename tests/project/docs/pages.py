@@ -53,3 +53,8 @@ def visible(page):
 def prose(page):
     """Return a page's text without its code and the targets of its links."""
     return re.sub(r"`[^`]*`|\]\([^)]*\)", "", FENCE.sub("", visible(page)))
+
+
+def words_of(page):
+    """Return the words that a reader sees outside code blocks."""
+    return [word for word in FENCE.sub("", visible(page)).split() if re.search(r"\w", word)]

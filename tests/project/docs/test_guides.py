@@ -1,20 +1,32 @@
-"""The guides teach: they are short, and hold few tables."""
+"""The manual has one short page for each subject, and few tables."""
 
 import re
 
 import pytest
 
-from tests.project.docs.pages import name_of, visible
+from tests.project.docs.pages import PAGES, name_of, visible, words_of
 from tests.project.tree import ROOT
+from tools.build import PAGES as GENERATED
 
-WORDS_MAX = 1_500
+PAGE_WORDS_MAX = 2_000
+MANUAL_WORDS_MAX = 70_000
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
+REFERENCE = sorted((ROOT / "docs" / "reference").glob("*.md"))
+WRITTEN = [page for page in PAGES if not (page in REFERENCE and page.name in GENERATED)]
 HEADER = re.compile(r"^\|(.*?)\|.*\n\| *:?---", re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", GUIDES, ids=name_of)
-def test_a_guide_is_short(page):
-    assert len(page.read_text(encoding="utf-8").split()) <= WORDS_MAX
+@pytest.mark.parametrize("page", [page for page in GUIDES + REFERENCE if page in WRITTEN], ids=name_of)
+def test_a_page_for_users_is_short(page):
+    assert len(words_of(page)) <= PAGE_WORDS_MAX
+
+
+def test_all_written_pages_together_are_short():
+    assert sum(len(words_of(page)) for page in WRITTEN) <= MANUAL_WORDS_MAX
+
+
+def test_no_subject_has_a_second_page():
+    assert {page.name for page in GUIDES} & {page.name for page in REFERENCE} == set()
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=name_of)

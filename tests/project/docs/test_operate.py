@@ -28,7 +28,7 @@ from tools.dashboard import PANELS
 DEPLOY = ROOT / "deploy"
 FILES = [path for path in sorted(DEPLOY.iterdir()) if path.is_file() and path.suffix != ".json"]
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
-FILES += GUIDES + [page for guide in GUIDES if (page := guide.parent / "reference" / guide.name).exists()]
+FILES += GUIDES
 UNITS = sorted(DEPLOY.glob("*.service"))
 PROBE = re.compile(r"9090(/\w+z)\b")
 
@@ -189,9 +189,7 @@ def test_compose_scrapes_its_processes_and_evaluates_the_alert_of_the_manual() -
     assert values["metrics_listen"] == f"0.0.0.0:{targets['port']}"
     assert all(values[name] for name in ("health_listen", "max_runs", "max_memory", "max_process_runs"))
     [rules] = prometheus["rule_files"]
-    manual = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
-    [group] = yaml.safe_load(files[rules])["groups"]
-    assert {f"`{rule['alert']}`" in manual for rule in group["rules"]} == {True}
+    assert yaml.safe_load(files[rules]) == yaml.safe_load((DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))
 
 
 def test_every_alert_has_advice_in_the_guide_and_a_test_in_which_it_fires():

@@ -92,7 +92,7 @@ def test_the_tutorial_charges_once_although_its_worker_is_killed(tmp_path, shell
 
 
 def test_the_curl_of_the_page_on_signals_delivers_its_signal(shell):
-    [block] = blocks(ROOT / "docs" / "reference" / "signals.md", "console")
+    [block] = [one for one in blocks(ROOT / "docs" / "signals.md", "console") if "$ curl" in one.code]
     with served_from_a_thread(FF_API_TOKEN="token-of-the-tests") as url:
         with sync.FlowFabric(url, token="token-of-the-tests") as ff:
             ff.submit("order", 7, idempotency_key="order 7")

@@ -88,7 +88,7 @@ a re-run, because that would repeat the calls too.
 
 
 class FlowFabricBackend(BaseTaskBackend):
-    """A task backend that runs Django tasks. ``docs/reference/django.md`` lists its ``OPTIONS``.
+    """A task backend that runs Django tasks. ``docs/django.md`` lists its ``OPTIONS``.
 
     Attributes:
         ff: the ``flowfabric.sync.FlowFabric`` on which the tasks are registered as handlers.
