@@ -128,5 +128,11 @@ def test_the_reference_has_every_verb_option_code_and_variable() -> None:
 
 
 @pytest.mark.slow
+def test_the_reference_explains_a_shared_option_once_and_names_it_in_each_usage_line() -> None:
+    page = render_cli_reference()
+    assert page.count("| `--held-back` |") == 1
+    assert re.search(r"(?m)^flowfabric cancel .*\[--held-back\]", page)
+
+
 def test_the_reference_page_is_the_one_that_the_parser_makes() -> None:
     assert (ROOT / "docs/reference/cli.md").read_text().endswith(render_cli_reference()), "run `make docs`"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
@@ -31,26 +32,42 @@ An option that a command cannot follow is refused if the command would destroy w
 So `retention` and `keys rotate` refuse `--namespace` if the store has other namespaces.
 Other commands that cover all namespaces warn of that flag, and none of them uses `FF_NAMESPACE`.
 """
+SHARED = (
+    "A command takes the options that its usage line shows. These have one meaning in several commands.\n"
+)
+SHARED_MIN = 4
+"""An option is explained once if so many commands have it with the same text."""
 
 
 def render_cli_reference() -> str:
     """Render the command reference as Markdown. The result is the same for any terminal or Python version."""
     parser = build_parser()
     common = [argument for argument in _arguments(parser) if argument.option_strings]
-    parts = [INTRODUCTION, "## Global options\n", _table("option", _help_texts(common))]
-    parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
-    parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
     common_names = {argument.dest for argument in common}
+    commands: list[tuple[str, argparse.ArgumentParser, str]] = []
     for verb in verb_parsers(parser).values():
         actions = verb_parsers(verb)
         if isinstance(verb, ActionParser):
             actions = {name: verb.help_parser(name) for name in verb.specs}
-            parts += _section("##", verb.help_parser(), common_names)
-            parts.append(_table("action", {f"`{name}`": spec.summary for name, spec in verb.specs.items()}))
+            summaries = {f"`{name}`": spec.summary for name, spec in verb.specs.items()}
+            commands.append(("##", verb.help_parser(), _table("action", summaries)))
         else:
-            parts += _section("##", verb, common_names)
-        for action in actions.values():
-            parts += _section("###", action, common_names)
+            commands.append(("##", verb, ""))
+        commands += [("###", action, "") for action in actions.values()]
+    uses = Counter(
+        row
+        for _, command, _ in commands
+        for row in _help_texts(one for one in _own(command, common_names) if one.option_strings).items()
+    )
+    # Of an option's several texts, the most frequent one is shared.
+    shared = dict(sorted(dict(row for row, count in uses.most_common()[::-1] if count >= SHARED_MIN).items()))
+    parts = [INTRODUCTION, "## Global options\n", _table("option", _help_texts(common))]
+    parts += ["## Shared options\n", SHARED, _table("option", shared)]
+    parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
+    parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
+    for level, command, actions_table in commands:
+        parts += _section(level, command, _own(command, common_names), shared)
+        parts += [actions_table] if actions_table else []
     return "\n".join(parts)
 
 
@@ -64,13 +81,16 @@ def verb_parsers(parser: argparse.ArgumentParser) -> dict[str, argparse.Argument
     }
 
 
-def _section(level: str, parser: argparse.ArgumentParser, common_names: set[str]) -> list[str]:
-    """Render the heading, usage line and argument table of a subcommand or action, without global options."""
-    own = [
-        argument
-        for argument in _arguments(parser)
-        if argument.dest not in common_names and argument.help != argparse.SUPPRESS
+def _own(parser: argparse.ArgumentParser, common_names: set[str]) -> list[argparse.Action]:
+    return [
+        one for one in _arguments(parser) if one.dest not in common_names and one.help != argparse.SUPPRESS
     ]
+
+
+def _section(
+    level: str, parser: argparse.ArgumentParser, own: list[argparse.Action], shared: Mapping[str, str | None]
+) -> list[str]:
+    """Render the heading, usage line and argument table of a subcommand or action."""
     words = (
         f"[{_spelling(argument)}]"
         if argument.option_strings or argument.nargs in ("?", "*")
@@ -80,7 +100,7 @@ def _section(level: str, parser: argparse.ArgumentParser, common_names: set[str]
     usage = " ".join([parser.prog, *words])
     parts = [f"{level} {parser.prog}\n", f"{parser.description}\n", f"```text\n{usage}\n```\n"]
     texts = _help_texts(argument for argument in own if argument.nargs != argparse.PARSER)
-    if texts:
+    if texts := {name: text for name, text in texts.items() if shared.get(name) != text}:
         parts.append(_table("argument", texts))
     if guide := EPILOGS.get(parser.prog.partition(" ")[2]):
         parts.append(f"```text\n{guide}\n```\n")
