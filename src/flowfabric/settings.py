@@ -308,8 +308,8 @@ SERVER: Final = (
         variable="FF_USER_HEADER",
         rejects_empty=True,
         read=str,
-        summary="header in which a [proxy](../security.md#sign-in-through-a-proxy) names the user whom it has "
-        "signed in, such as `X-Forwarded-Email`; needs `FF_PROXY_SECRET`",
+        summary="header in which a [proxy](../security.md#sign-in-through-a-proxy) names the user whom it "
+        "has signed in, such as `X-Forwarded-Email`; needs `FF_PROXY_SECRET`",
     ),
     Setting(
         name="proxy_secret",
@@ -809,7 +809,7 @@ def read_file(path: Path | None) -> dict[str, str]:
     unknown = sorted(file.keys() - known)
     if unknown:
         similar = similar_names(unknown[0], known)
-        hint = f"; did you mean {similar[0]}?" if similar else "; see docs/reference/configuration.md"
+        hint = f"; did you mean {similar[0]}?" if similar else "; see `flowfabric docs configuration`"
         raise InvalidInput(field=f"config {path}", value=unknown[0], rule=f"a setting that exists{hint}")
     for name, value in file.items():
         if any(isinstance(part, (dict, list)) for part in (value if isinstance(value, list) else [value])):

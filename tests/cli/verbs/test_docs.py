@@ -8,6 +8,7 @@ import pytest
 from flowfabric.cli import main
 from flowfabric.cli.verbs.docs import PASSAGES_MAX
 from flowfabric.util import manual
+from tests.project.tree import project_texts
 
 
 @pytest.fixture
@@ -24,7 +25,7 @@ def docs(capsys, tmp_path, monkeypatch):
 def test_the_list_begins_with_the_essentials_and_no_store_is_opened(docs, tmp_path):
     lines = docs().out.splitlines()
     assert lines[0].split() == ["essentials", "Essentials"]
-    assert {"retries", "reference/retries", "reference/api"} <= {line.split()[0] for line in lines}
+    assert {"retries", "reference/api"} <= {line.split()[0] for line in lines}
     assert list(tmp_path.iterdir()) == []
 
 
@@ -36,16 +37,26 @@ def test_a_page_is_printed_without_its_hidden_code(docs, name):
     assert "<!--" not in text
 
 
-def test_a_reference_without_a_guide_needs_no_folder_and_a_section_has_its_subsections(docs):
+def test_a_reference_page_needs_no_folder_and_a_section_has_its_subsections(docs):
     text = docs("api#api-task").out
     assert text.startswith("### Task\n")
     assert "\n#### Task.sleep\n" in text
     assert "\n### " not in text
 
 
-def test_a_guide_and_its_reference_stand_in_for_each_other(docs):
-    assert docs("reference/lanes").out.startswith("# Lanes")
-    assert docs("deployment#stored-periods").out.startswith("### Stored periods")
+@pytest.mark.slow
+def test_every_address_in_the_code_the_deployment_files_and_the_pages_can_be_printed(docs):
+    address = re.compile(r"flowfabric docs ([a-z][\w/#-]+)|\b(docs/(?!contributing)[\w/-]+\.md(?:#[\w-]+)?)")
+    shipped = ("src/", "deploy/", "docs/", "examples/", "README.md")
+    found = {
+        command or path
+        for name, text in project_texts()
+        if name.startswith(shipped) and not name.startswith("docs/contributing")
+        for command, path in address.findall(text)
+    }
+    assert {"essentials", "configuration", "docs/monitoring.md"} <= found
+    for one in found:
+        assert docs(one).out.startswith("#"), one
 
 
 def test_all_sections_with_one_anchor_are_printed(docs):
@@ -68,7 +79,7 @@ def test_the_target_of_every_link_between_pages_can_be_printed():
 @pytest.mark.slow
 def test_a_search_prints_passages_with_every_word_under_an_address_that_can_be_printed(docs):
     rows = list(map(json.loads, docs("--search", "UNDO shielded", "--json").out.splitlines()))
-    assert "reference/steps" in {row["page"] for row in rows}
+    assert "steps" in {row["page"] for row in rows}
     for row in rows[:3]:
         assert row["text"] in docs(f"{row['page']}#{row['section']}").out
 
@@ -97,6 +108,7 @@ def test_a_search_names_the_pages_that_it_leaves_out_and_is_whole_within_a_page(
     ("arguments", "advice"),
     [
         (["retrys"], "Did you mean retries?"),
+        (["reference/retries"], "Did you mean retries?"),
         (["retries#nothing"], "has no section"),
         (["../README.md"], "is not installed"),
         (["--search", " "], "is empty"),

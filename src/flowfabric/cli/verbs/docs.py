@@ -37,23 +37,21 @@ def docs(arguments: Namespace) -> int:
     # Links and messages write a page's name as a path.
     path, _, anchor = arguments.page.replace("\\", "/").lower().partition("#")
     name = path.removeprefix("docs/").removesuffix(".md")
-    subject = name.removeprefix("reference/")
-    candidates = [pages[one] for one in (name, f"reference/{subject}", subject) if one in pages]
-    if not candidates:
+    if (page := pages.get(name) or pages.get(f"reference/{name}")) is None:
         if name.startswith(("../", "contributing/")):
             raise UsageError(f"{arguments.page!r} is in FlowFabric's repository, and is not installed.")
-        similar = "".join(f" Did you mean {one}?" for one in get_close_matches(name, pages, n=1))
+        subject = name.removeprefix("reference/")
+        similar = "".join(f" Did you mean {one}?" for one in get_close_matches(subject, pages, n=1))
         raise UsageError(
             f"there is no page {arguments.page!r}.{similar} "
             "`flowfabric docs` lists the pages, and --search finds a text in them."
         )
     if arguments.search is not None:
-        print_note(f"searching only the page {candidates[0].name}")
-        return _search(arguments, candidates[:1], limit=None)
-    for page in candidates:
-        if text := page.text(anchor):
-            outcome = {"page": page.name, "title": page.title, "text": text}
-            return print_result(arguments, outcome, *text.split("\n"))
+        print_note(f"searching only the page {page.name}")
+        return _search(arguments, [page], limit=None)
+    if text := page.text(anchor):
+        outcome = {"page": page.name, "title": page.title, "text": text}
+        return print_result(arguments, outcome, *text.split("\n"))
     raise UsageError(f"{name} has no section {anchor!r}. Leave it out to print the whole page.")
 
 
