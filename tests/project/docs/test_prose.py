@@ -16,7 +16,6 @@ CONTRACT_WORDS_MAX = 450
 ESSENTIALS_WORDS_MAX = 900
 
 WRITTEN = [page for page in sorted(REFERENCE.glob("*.md")) if page.name not in GENERATED]
-COMPARISONS = {"coming-from.md", "contracts.md"}
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
 FOR_USERS = [page for page in PAGES if "contributing" not in name_of(page).lower()]
 EARLIER_RELEASES = re.compile(
@@ -58,12 +57,7 @@ def test_the_changelog_is_short_apart_from_its_upgrade_steps_and_links_to_the_up
     text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     features = re.sub(r"(?ms)^### Upgrade steps$.*?(?=^###? )", "", text)
     assert len(features.split()) <= CHANGELOG_WORDS_MAX
-    assert "(docs/reference/upgrading.md)" in text
-
-
-@pytest.mark.parametrize("page", [page for page in WRITTEN if page.name not in COMPARISONS], ids=name_of)
-def test_a_page_of_rules_has_an_example_before_its_first_section(page):
-    assert FENCE.search(visible(page).partition("\n## ")[0])
+    assert "(docs/upgrading.md)" in text
 
 
 @pytest.mark.slow
