@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.project.docs.pages import PAGES, name_of, visible, words_of
+from tests.project.docs.pages import name_of, visible, words_of
 from tests.project.tree import ROOT
 from tools.build import PAGES as GENERATED
 
@@ -12,7 +12,8 @@ PAGE_WORDS_MAX = 2_000
 MANUAL_WORDS_MAX = 70_000
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
 REFERENCE = sorted((ROOT / "docs" / "reference").glob("*.md"))
-WRITTEN = [page for page in PAGES if not (page in REFERENCE and page.name in GENERATED)]
+MANUAL = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
+WRITTEN = [page for page in MANUAL if not (page in REFERENCE and page.name in GENERATED)]
 HEADER = re.compile(r"^\|(.*?)\|.*\n\| *:?---", re.MULTILINE)
 
 
