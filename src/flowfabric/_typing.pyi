@@ -13,6 +13,9 @@ infer neither its input nor its result.
 
 Only a ``Handler`` fits the protocols here, but mypy cannot know that. Each implementation of these overloads
 therefore ignores its ``misc`` error.
+
+The overloads name ``Task``, although ``client`` lies below ``task``. With ``Any`` in its place, a handler's
+first input would pass for its task.
 """
 
 # ruff: noqa: PYI021 - these types exist only here, so their docstrings do too

@@ -1,6 +1,9 @@
 """Copying a store's content into another store, comparing the two, and removing an unfinished copy.
 
 Memory is bounded by a page of records and by one unsent commit for each shard of the target.
+
+Log entries keep their numbers, because events and cursors refer to them. Versions and eras are new, since no
+record contains one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The options of merged submissions: which must be equal, and how a run keeps those that may differ."""
+"""The options of merged submissions: which must be equal, and how a run keeps those that may differ.
+
+Start times and deadlines need only be close, because relative ones are never equal. Tags may differ, because
+a batch holds the items of many customers.
+"""
 
 from __future__ import annotations
 

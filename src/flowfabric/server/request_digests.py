@@ -2,6 +2,8 @@
 
 It covers what the client sent, not the command that the server builds: that has fresh ids, times and
 ciphertext, and may depend on state that the first request has changed.
+
+Other request ids are not compared: a handler's call must get its first answer in a re-run, whatever it sends.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """``step`` and ``step_key``: functions that are recorded steps whenever a handler calls them.
 
 A declared step finds its run in the caller's context. It is a plain call only in code that belongs to no run.
+
+The wrapper is a ``def`` even for an async step, so that the journal key is taken at the call and not at the
+``await``.
 """
 
 from __future__ import annotations

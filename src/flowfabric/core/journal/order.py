@@ -2,6 +2,9 @@
 
 The order is stored in journal entries with the role ``ORDER``. These entries are internal to the
 worker, so journal reads return them only on request.
+
+An entry also names the notes and similar calls that another event has overtaken, because nothing else tells
+one that a crash interrupted from one that a deployment added.
 """
 
 from __future__ import annotations

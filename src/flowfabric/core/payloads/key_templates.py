@@ -1,6 +1,10 @@
 """Filling the template of a lock or a quota key from an input's JSON.
 
 Submitters, rules and workers all use ``fill``, so they agree on the name. It only looks values up.
+
+An integer or a UUID gets one spelling, because ``"07"`` and ``7`` are the same account to a Pydantic model.
+Times and decimals have too many spellings, and are refused. A schedule or a failure hook has no submitter to
+tell of a missing value, so its run is created and the worker reports that.
 """
 
 from __future__ import annotations

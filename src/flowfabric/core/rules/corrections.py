@@ -6,6 +6,10 @@ a kept journal can go on with it, and ``apply_submission`` stores it. Only the l
 The engine cannot run a handler's ``lock`` and ``quota_key`` functions. Unless the caller sends their results,
 it marks them as out of date, and the worker that claims the execution computes them before it calls the
 handler. That worker also compares the compensations; see ``task.calls.registrations``.
+
+A new input of a started execution needs a choice of ``keep_journal``, because a rule cannot scan the journal.
+``trust_journal`` covers the compensations until the next correction, but a lock's state only for one replay
+or fork, because that state changes by itself.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A marked record is invisible to all callers, and stays in an index until ``engine.operations.deletions`` has
 removed all its data, so an interrupted deletion is always finished.
+
+No record is left to remember the request, so the operator log's entry holds a digest of the request id.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A fork reads the children that its copied journal names, and the record of shared compensations at the root of
 its fork tree. Retention keeps those executions as long as the fork, but a deletion only waits for it to end.
+
+The fork checks them when it is replayed, because marking the forks during a deletion would race with a
+replay.
 """
 
 from __future__ import annotations

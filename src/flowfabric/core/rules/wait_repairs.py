@@ -2,6 +2,9 @@
 
 The duty that repairs such waits, the audit and explanations all use ``missing_wake_ups``. It reads only
 fields that the waits themselves need, so it also covers executions of earlier releases.
+
+A pass reads only the first 32 outstanding children of a group, since children share their parent's shard,
+which loses an end together with its report.
 """
 
 from __future__ import annotations

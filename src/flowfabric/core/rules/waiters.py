@@ -11,6 +11,9 @@ execution costs nothing extra. No wake-up is lost, because three commits happen 
    before the waiter was in the index.
 
 A waiter for a reply or a note is also listed under that value, whose record has an outbox entry of its own.
+
+A handler that waits for a flow watches its last open member. If members end in reverse order, each wakes the
+handler; an earlier member would be cheaper to watch, but ``cancel_pending`` may spare it.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ The ``eligible_by_key`` index lists a keyed queue again as a tree: by the first 
 the first two digits, and by the whole digest. Every node is a scope in claim order. Merging the largest nodes
 that contain no full key gives the rest of the queue in its exact order, and reads neither the full keys'
 executions nor all keys.
+
+Claims still block the skipped executions, because every claim pays for this search until all are blocked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""When a process sweeps a duty, given its role (``ranks``) and the duty's first entry."""
+"""When a process sweeps a duty, given its role (``ranks``) and the duty's first entry.
+
+A process waits longer before it joins a burst, because sweeping one entry twice is cheap, but sweeping
+thousands twice is not. Workers share a chore's backlog by a hash of the ids, because one process cannot
+remove what many finish.
+"""
 
 from __future__ import annotations
 

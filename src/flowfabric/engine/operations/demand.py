@@ -2,6 +2,8 @@
 
 Both read only indexes, and of the runs that sleep only those that are due. A corrupt record therefore cannot
 stop an autoscaler, and a million sleeping runs cost nothing.
+
+A run that ``block_route`` has blocked counts as demand, because only a worker's registration unblocks it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The ids of a flow and its members derive from the key, so the old flow is deleted first. Every submitter that
 finds that deletion in progress helps to finish it, and then the submission's rule lets one create the flow.
+
+Holding the key for as long as a failed flow is kept would drop a month of submissions.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The reads are bounded, write nothing and share no snapshot. An execution with a tenant counts only that
 tenant's executions, mostly from the ``turns`` index, whose rows are not verified here.
+
+A position is not stored, because it would change with every start. Lists carry none, because each costs
+several reads.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ Submissions under one lock take effect as if they were made one by one.
 A key or an overlap policy costs a submission further commands, and shards commit independently, so later
 submissions could overtake it. The keys are therefore reserved first. Then neighbours that take the same path
 are decided together, and the next ones wait for them. Different locks do not wait for each other.
+
+Different times for neighbours would lie in the past or the future, and would reorder other submitters' runs.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Searching the inputs and results of a scan's executions for a text.
 
 No index has these values, so one call reads a bounded number of executions and of bytes.
+
+For a reader, values are masked before they are compared. Filtering the hits afterwards would let the cursor
+confirm a guess of a secret.
 """
 
 from __future__ import annotations

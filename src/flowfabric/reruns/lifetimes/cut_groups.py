@@ -3,6 +3,8 @@
 A stop lets running steps finish, and then raises ``CancelledError`` from each branch's next call. A task
 group of asyncio or AnyIO ignores a cancelled task, so the code after the group runs as if all its tasks had
 finished.
+
+A cut is detected in the rollback's re-run and is not stored, because a retry may complete the group.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Returning a call at its original place, after one deployment has removed it and another has restored it.
 
 Code that skips a call deletes its event from the order, but the stored edits still show where the event was.
+
+Timestamps would not show an event's place, because they can be equal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The asyncio timers of the code behind one gate, and the deadlines that earlier runs recorded for them."""
+"""The asyncio timers of the code behind one gate, and the deadlines that earlier runs recorded for them.
+
+A recorded deadline applies only once its task is waiting past the end of the stored order, so that a timeout
+that was met does not fire in a re-run.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Calls tend to come in bursts of a few milliseconds, so a pool that opened a connection for each concurrent
 call would soon be full, although its connections are nearly always idle.
+
+An idle timeout would not shrink it, because a process's polls coincide often enough to keep connections open.
 """
 
 from __future__ import annotations

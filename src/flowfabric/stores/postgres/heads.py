@@ -3,6 +3,10 @@
 The *head* of a scope is its first row. A row that is live now either had its position at an earlier read,
 and so is not before that read's head, or got it from a transaction that had not ended then. Rows store that
 transaction's id, so one statement finds the new head and reads from there, with the result of a plain read.
+
+The search and the read are one statement, because a row could move forward between two. The first heads come
+from a plain read, so rows from before an upgrade or a restore need no valid writer. Every search compares the
+era, because a failover or a restore reuses transaction ids.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Invariants:
   name. They do so only in a store with one shard that is not on a cluster.
 - Related reads of one shard are pipelined on one connection, where they execute in the order sent.
 - Only the engine resends a commit whose reply was lost, because a conflict may then be with the first try.
+
+Declaring the keys that ``take`` and ``load_with_latest`` find would add a round trip to claims and signals.
+Those keys are only read, and have the hash tag and ACL prefix of the declared ones.
 """
 
 from __future__ import annotations

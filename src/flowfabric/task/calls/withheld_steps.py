@@ -2,6 +2,8 @@
 
 This happens at the end, because a retry reuses such a result. Each compensation runs under the key that it
 has in a rollback, which therefore does not repeat it. The handler's remaining tasks begin no further call.
+
+A step that a sibling's failure has cancelled is not undone, or one bad item would undo a whole ``map``.
 """
 
 from __future__ import annotations

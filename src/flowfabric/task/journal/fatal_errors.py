@@ -2,6 +2,9 @@
 
 A retry makes those calls again, so their errors are not kept as their outcomes. An execution with
 compensations stores them here instead.
+
+They are kept apart from a call's failures, because an execution that is cancelled before its retry must not
+see them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 If a recorded call's arguments have changed, the items among them are replaced by the set's other items. If
 that gives the recorded fingerprint, nothing but the pick has changed. No other change counts as evidence, so
 batches of items, items inside objects, and sets that the handler builds itself go unnoticed.
+
+Looser evidence would stop correct handlers, and a set subclass with a fixed order would change the type of
+results.
 """
 
 from __future__ import annotations

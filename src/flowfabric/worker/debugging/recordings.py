@@ -1,6 +1,9 @@
 """Recordings: everything that a handler can read of one execution, as it is stored.
 
 Later releases must read every recording, so a new field needs a default, and none may be renamed.
+
+``debug`` reads a run into a recording and closes the store, so a store and a file take one path, on which
+nothing can be written. A recording answers all possible reads, because edited code may make other ones.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@
 - Without ``per``, promises refuse no reservation, and an execution that does not fit is passed over.
 - A nested reservation ignores promises, and one that cannot fit beside the stalled reservations gets none.
   So promises add no deadlock; see ``stalls``.
+
+Without promises, each settlement would wake other executions for the same room. They are not stored as
+reservations, because 0.2.0 would count an unknown reservation as spent, whereas it drops a promise.
 """
 
 from __future__ import annotations

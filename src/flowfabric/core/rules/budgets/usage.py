@@ -11,6 +11,9 @@ Invariants:
   the spending.
 - The ledgers of deleted executions are merged, so a budget that is never reset does not accumulate one ledger
   per execution.
+
+A report is remembered for a day, under its key or else its request id. In the budget's own record, concurrent
+reports would evict each other's results before a retry arrives.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ Invariants:
 - Each quota key is counted in its own copy of the policy, created at its first admission and deleted when
   idle.
 - A policy is split into shares only while no execution waits for it. Per-key copies are never split.
+
+Per-key copies already spread the load, and their index rows depend on their counters. A claim that only
+computes a lock returns its start to the window; keeping it for later would let executions that have waited
+for their lock exceed the rate.
 """
 
 from __future__ import annotations

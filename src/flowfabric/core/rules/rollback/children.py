@@ -2,6 +2,9 @@
 
 A child is tracked from the time when it may compensate until it ends, and while one of its children is.
 The parent's record is written only when this status changes, so children without compensations cost nothing.
+
+A parent is not told of a child's clean-up steps, because each wait may change them, and the parent's record
+would be written every time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Rewinding a schedule after the store's clock was set back. ``served`` keeps any time from running twice."""
+"""Rewinding a schedule after the store's clock was set back. ``served`` keeps any time from running twice.
+
+Each schedule's latest reading of the clock is indexed, so even a process that never saw the jump finds the
+schedules that are ahead.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 An execution that never fails reads and writes nothing here. Every ``execution`` that a function changes must
 be an editable copy.
+
+The list is bounded, because a ``map`` with thousands of failing items would otherwise rewrite a growing
+record for each.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A rehearsal re-runs the attempt from its journal, with the same failures; see ``worker.runs.rehearsal``.
 A value that differs in it cannot depend on the outcome of a call.
+
+The rehearsal precedes the retry. Begun only at the first difference, it would have to interrupt running
+steps, or run beside a handler that holds its locks. A measurement holds only for its line, because a status
+with a time in an ``except`` block says nothing about the one after it.
 """
 
 from __future__ import annotations
