@@ -3,6 +3,8 @@
 The writer labels each ``Decimal``, ``UUID``, date, time, duration, bytes value, enum member and integer key;
 see ``VALUE_LABEL``. The reader applies a label only to a part that has no type, so a label overrules neither
 an annotation nor a validator. A part whose label cannot be applied stays plain data.
+
+Validators and ``__post_init__`` see a field without a type as plain data; it gets its classes afterwards.
 """
 
 from __future__ import annotations

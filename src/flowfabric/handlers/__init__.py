@@ -239,6 +239,7 @@ class Handler(Generic[P, R]):
             """Return a call of this handler, to pass wherever a handler and its input are accepted.
 
             Give the function's arguments, except its task and its dependencies. Nothing is submitted yet.
+            Mypy does not check them if the handler takes a task and a parameter's type contains ``Any``.
 
             Raises:
                 InvalidInput: an argument is missing, unknown or of the wrong type.

@@ -2,6 +2,8 @@
 
 A source returns its next messages when it is polled, and holds little state besides its cursor. A waiting
 source is woken by commits to the store, so it reports a change without a polling delay.
+
+A reader that reconnects may get a ``step`` event twice.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The registration has the journal key that an ``on_rollback`` after the step would have. A step that is awaited
 alone takes that key once it has a result. Concurrent steps of one branch end in any order, so they take it
 when they start, and the items of a ``map`` when that starts.
+
+An ``undo`` that is a ``def`` runs in a thread. A declared step that serves as a compensation has no ``undo``.
 """
 
 from __future__ import annotations

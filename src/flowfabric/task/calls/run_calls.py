@@ -325,7 +325,10 @@ class JournalledCalls:
         return is_old_replay and compensations.has_unreached
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""
+        """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler.
+
+        If that loop has other tasks or timers, a wait stays on the worker, since leaving would repeat them.
+        """
         if not has_other_work(asyncio.get_running_loop()):
             return self.block(make)
         run, parent = self._runtime.run, self.journal.branch()

@@ -3,6 +3,9 @@
 This happens at the end, because a retry reuses such a result. Each compensation runs under the key that it
 has in a rollback, which therefore does not repeat it. The handler's remaining tasks begin no further call.
 
+This includes the finished items of a cancelled ``map``, but no step that had returned to its branch. It comes
+before the ``on_end`` functions, and each undone step gets a ``step_undone`` event.
+
 A step that a sibling's failure has cancelled is not undone, or one bad item would undo a whole ``map``.
 """
 

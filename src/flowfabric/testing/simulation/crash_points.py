@@ -1,4 +1,8 @@
-"""Running a handler once for each point at which its worker can crash."""
+"""Running a handler once for each point at which its worker can crash.
+
+A step that raises has crash points only after its error is recorded. A place with ``flowfabric`` in its name
+is one of the engine's own journal entries, and ``(#2)`` marks the second use of a name.
+"""
 
 from __future__ import annotations
 
