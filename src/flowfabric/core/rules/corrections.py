@@ -10,6 +10,11 @@ handler. That worker also compares the compensations; see ``task.calls.registrat
 A new input of a started execution needs a choice of ``keep_journal``, because a rule cannot scan the journal.
 ``trust_journal`` covers the compensations until the next correction, but a lock's state only for one replay
 or fork, because that state changes by itself.
+
+With a kept journal, children that have not completed get their new input, a changed question is asked again,
+and an unfinished sleep gets its new duration. Such a correction is refused while a child with compensations
+is unfinished. During an unfinished rollback, only an already corrected run accepts one, so that its old input
+can be restored.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Replays: running a finished execution again."""
+"""Replays: running a finished execution again.
+
+A ``datetime`` deadline or a delayed start that is still in the future stays, but the wait of ``Debounce`` or
+``Batch`` is not repeated.
+"""
 
 from __future__ import annotations
 

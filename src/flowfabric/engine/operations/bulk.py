@@ -3,6 +3,9 @@
 A round selects some executions, saves the selection, acts on each execution, and saves the resulting counts.
 Request ids are derived from the bulk action's id, so a round that is repeated after a crash gets the stored
 results, and nothing is done or counted twice.
+
+A question about at most 1,000 runs remembers which they were. Without that, times decide: a run that has left
+its ``state`` and returned is skipped, and a tag that was set since goes unnoticed.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A deletion checks that nothing open depends on the data, and marks its record. It then deletes the dependants,
 frees the idempotency keys, erases the events, and removes the records as retention does. Each of these steps
 can be repeated, and the marked record goes last, so a background duty can finish an interrupted deletion.
+
+A deleted run's ended forks stay, but a replay that needs its data is refused or held back. A refusal with
+``is_partial`` means that a flow was deleted except for descendants that belong to the flow that it names.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Forking an execution: selecting the journal entries that precede a step, and copying them in chunks."""
+"""Forking an execution: selecting the journal entries that precede a step, and copying them in chunks.
+
+The step runs again, and so does every step of any branch that was recorded after it ended. A fork's deadline
+and new input are treated as in a replay. A flow member's fork is outside the flow, but has the same inputs.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 That script rewrites each marked time in the browser's zone if the reader asks for it. It also rewrites every
 ``title`` attribute that consists of the result of the filter ``utc``, which is plain text.
+
+With local times, a date typed into a filter is the start of that day in the reader's zone, but a date in an
+address still means UTC. A chart's bar still covers an hour or a day of UTC, and a schedule keeps its own
+zone.
 """
 
 from __future__ import annotations

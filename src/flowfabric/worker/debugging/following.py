@@ -1,6 +1,11 @@
 """Following a recording's latest attempt in a dry run, and judging whether the code fits it.
 
 No step can start, for the reason that ``dry_run`` gives, and nothing here has a store to write to.
+
+A handler is not called if its journal has only notes, tags, usage, races and compensations. Calls inside
+steps and ``task.reserve`` blocks without steps are skipped. ``task.state`` is available only if the lock's
+state is unchanged, or a compensation has copied it into the journal. A completed run fits only if the handler
+starts no new step and returns.
 """
 
 from __future__ import annotations
