@@ -2,6 +2,10 @@
 
 A session is checked before each call by listing its tools, which is safe to repeat, unlike the call. A ping
 would not renew the tool's schema, and the protocol has dropped it in version 2026-07-28.
+
+The listing counts towards the step's timeout, and costs a request for each page up to the tool's. If it fails
+twice, the step continues with a new session, and the old one closes when its calls have ended. A session
+outlasts a call's timeout, an error response and a cancellation.
 """
 
 from __future__ import annotations

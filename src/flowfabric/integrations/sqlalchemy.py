@@ -1,4 +1,8 @@
-"""SQLAlchemy integration: submitting in a session's transaction, and steps that commit exactly once."""
+"""SQLAlchemy integration: submitting in a session's transaction, and steps that commit exactly once.
+
+If a sync function of ``once`` runs on the event loop, its result skips the codecs that have an ``async def
+encode``, with a warning. ``asyncio.to_thread`` avoids that.
+"""
 
 from __future__ import annotations
 

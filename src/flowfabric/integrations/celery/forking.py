@@ -1,4 +1,8 @@
-"""The start of the template from which Celery's pool is forked, and the fallback to spawning."""
+"""The start of the template from which Celery's pool is forked, and the fallback to spawning.
+
+The template is a copy of the worker after its start signals. As under Celery, its processes do not run the
+``atexit`` functions that the import has registered. Each flushes Sentry and OpenTelemetry when it ends.
+"""
 
 from __future__ import annotations
 

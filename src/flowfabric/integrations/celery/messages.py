@@ -1,4 +1,9 @@
-"""The stored forms of a Celery message: a run's input, and the note that describes its further attempts."""
+"""The stored forms of a Celery message: a run's input, and the note that describes its further attempts.
+
+A replay begins with the first message. Its corrected input is a whole message, or an object with ``args``,
+``kwargs`` or both, which needs a JSON body, plain or compressed with gzip. An omitted part is kept. The
+arguments in any other body are shown as the sender's ``argsrepr`` and ``kwargsrepr``.
+"""
 
 from __future__ import annotations
 

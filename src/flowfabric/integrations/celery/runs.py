@@ -1,4 +1,10 @@
-"""The handler of a Celery task's run, and the hook for the ends of runs that Celery has not seen."""
+"""The handler of a Celery task's run, and the hook for the ends of runs that Celery has not seen.
+
+Such an end starts a run of ``celery.report:LANE``, which stores the state in the result backend, tells the
+task's chord, and sends ``task_revoked`` or ``task_failure``. A task counts as started from its claim. After
+the loss of its worker, a chord's member fails even if the backend has its result, because the body may not
+have been sent. ``task_received`` is sent when a message is due, and not for a revoked or expired one.
+"""
 
 from __future__ import annotations
 

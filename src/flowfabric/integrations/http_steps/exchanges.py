@@ -1,4 +1,9 @@
-"""One request as a step: reserving its cost, sending it, recording the response and sending it again."""
+"""One request as a step: reserving its cost, sending it, recording the response and sending it again.
+
+A request is not sent again after ``x-should-retry: false``, or after a write was redirected to a GET.
+Redirects count only afterwards, and so can exceed a limit. A re-run skips an SDK's pauses between tries; a
+sync handler skips only those whose length a header sets, because a thread's sleep cannot be shortened.
+"""
 
 from __future__ import annotations
 

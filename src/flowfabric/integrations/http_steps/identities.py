@@ -3,6 +3,10 @@
 - The method, host and path are a part of the step's name, so a response never goes to another address.
 - The query and body are the step's arguments. A deployment may change them, but they are never swapped.
 - The other headers and the credentials are its traits, which matter only in a handler's own threads.
+
+In such threads, a re-run waits two seconds for each header that differs from the recorded request's, in case
+another thread's request matches better. It then uses the recorded response, unless the header names an
+account. If equal requests cannot be told apart, a GET is sent again, and a POST holds the run back.
 """
 
 from __future__ import annotations

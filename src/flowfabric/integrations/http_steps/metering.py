@@ -1,4 +1,8 @@
-"""Telling the meter what a response with a 2xx status has cost."""
+"""Telling the meter what a response with a 2xx status has cost.
+
+Fetching a stored answer counts no tokens, unless it is that of a batch or a background request; Vertex AI's
+batches report none. A GET of anything else counts its reported usage only if the client has ``reserve``.
+"""
 
 from __future__ import annotations
 

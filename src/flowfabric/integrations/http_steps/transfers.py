@@ -1,4 +1,9 @@
-"""A response on its way from the step that receives it to the code that reads it."""
+"""A response on its way from the step that receives it to the code that reads it.
+
+A stream is recorded decoded, so ``iter_raw`` of a compressed one raises ``InvalidInput``. If a stream is
+repeated after a crash, even the same body may arrive in other chunks. A reader that makes a step for each
+piece should therefore use ``aiter_lines`` or a fixed ``chunk_size``.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 An ``http_client`` inside the call sees each request itself. Without one, Pydantic AI's errors and its list of
 failed attempts are the only record, and an SDK's own retries show only if the last one fails too.
+
+The model calls of ``FileUnderstanding``, ``ImageGeneration`` and ``XSearch`` count too, as do the tokens of
+Anthropic's advisor tool and of responses that a ``FallbackModel`` rejects. An MCP server's sampling requests
+do not count, and ``ImageGeneration`` reports no usage if it calls an image model directly.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Streaming a model's text as frames of the execution's stream."""
+"""Streaming a model's text as frames of the execution's stream.
+
+A cancellation or a timeout drops text that is not yet stored.
+"""
 
 from __future__ import annotations
 

@@ -16,6 +16,11 @@ Invariants:
 Isolation levels above READ COMMITTED also work. Every load is followed by an attempt to lock its keys, which
 the server refuses if one of them was written after the transaction's snapshot. So even a refusal, which
 commits nothing, is never based on an outdated record.
+
+Besides the runs and keys that it uses, an open transaction delays changes to their lane's state and their
+handler's declaration, and after a signal, rotations of signing keys. If it is the store's first use after a
+restart, failover or restore, every other process waits for it. A call draws from a sequence, which changes
+``lastval()``. With ``synchronous_commit = off``, a crash may lose the rows and the run together.
 """
 
 from __future__ import annotations
