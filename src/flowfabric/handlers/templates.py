@@ -1,4 +1,9 @@
-"""``Template``, and its resolution against a handler's parameters; see ``core.payloads.key_templates``."""
+"""``Template``, and its resolution against a handler's parameters; see ``core.payloads.key_templates``.
+
+A failure hook or a scheduled run whose input does not fill the template fails before its code runs. A
+submission by name cannot pass a template, and a fixed name with a parameter's name in braces is refused. A
+fixed or computed name that is an enumeration's member is what ``str()`` prints, not its value.
+"""
 
 from __future__ import annotations
 

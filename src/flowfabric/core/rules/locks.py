@@ -14,6 +14,10 @@ Invariants:
 - An execution joins the queue only when nothing else blocks it, so a delayed execution blocks no other.
 - A ticket whose execution no longer wants the lock is dropped, at the latest when it becomes a holder.
 - If the first waiter may enter, the newest holder's grant is unconfirmed, and its confirmation admits more.
+
+The first waiter enters when the number of holders is below its own ``places`` and below that of each holder.
+Executions that are due in the same millisecond may swap if more than 100 timers are due at once, or if they
+were submitted in one millisecond with ids of their own.
 """
 
 from __future__ import annotations

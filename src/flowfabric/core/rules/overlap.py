@@ -8,6 +8,10 @@ Invariants:
 - A submission that got another id than its own leaves an *alias*, so that it counts once if it is repeated.
 - Merging starts no input before its own start time or after its own deadline, and keeps every submission's
   tags and key window. A submission whose other options differ gets another execution; see ``core.merges``.
+
+Scheduled runs, forks and failure hooks may overtake a debounced execution. If ``skip`` returns a child, a
+flow member, a scheduled run or one submitted by name, retention does not keep it for the submitting handler.
+For a child or a flow member, the skipped submission's key window counts from that submission.
 """
 
 from __future__ import annotations

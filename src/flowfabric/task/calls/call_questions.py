@@ -1,4 +1,8 @@
-"""The arguments of a call that people are asked to approve: their schema and their edits."""
+"""The arguments of a call that people are asked to approve: their schema and their edits.
+
+After an accepted edit, the question shows the edited arguments, and people are notified only at their next
+reminder. Revoking everyone who approved the edit restores the handler's arguments.
+"""
 
 from __future__ import annotations
 

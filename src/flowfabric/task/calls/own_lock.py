@@ -1,4 +1,8 @@
-"""The refusal of a wait that the handler's own lock could keep from ending."""
+"""The refusal of a wait that the handler's own lock could keep from ending.
+
+Such a wait is not detected in a step, in a handler without ``task``, for a flow, or before a worker has
+computed the awaited run's lock.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,9 @@
   ``BlockState``. A block inside a step writes no entries unless it contains steps.
 - A block's cost includes the paid calls that integrations meter inside it; see ``paid_calls``. Its
   reservation covers them as far as it reaches, and they charge the excess themselves.
+
+An uncaught ``BudgetExceeded`` fails the run without a retry, because a retry could pay again. That also holds
+when it is the ``__cause__`` of any exception but ``Retry``.
 """
 
 from __future__ import annotations

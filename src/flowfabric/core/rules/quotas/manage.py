@@ -13,6 +13,9 @@ Invariants:
 Per-key copies already spread the load, and their index rows depend on their counters. A claim that only
 computes a lock returns its start to the window; keeping it for later would let executions that have waited
 for their lock exceed the rate.
+
+A takeover after a crash keeps its admission, and a claim that only computes a lock or a quota key needs room
+but is not counted. Without keys, a new execution queues behind the waiting ones of its lane and priority.
 """
 
 from __future__ import annotations

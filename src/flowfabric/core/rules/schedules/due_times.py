@@ -3,6 +3,10 @@
 A time is missed if no worker could take it within ``LATE_MS``. If no process was running, the tick is that
 late itself. If only the workers are away, the time is queued as *unattended* and decided after ``LATE_MS``.
 Its run is submitted meanwhile, because a waiting run may be the signal that starts a worker.
+
+If the workers return within ``LATE_MS``, no time is missed, and ``skip`` and ``cancel`` keep only the newest
+of the queued times, unless ``catch_up`` is ``all``. With ``all`` and ``cancel``, a regular time queues behind
+the missed times, and replaces any regular time that waits there.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A schedule's jitter, which is derived from its identity so that every process computes the same."""
+"""A schedule's jitter, which is derived from its identity so that every process computes the same.
+
+A time that is waiting out its jitter is dropped by a pause, and queued at once by a change of the schedule.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Pausing, resuming, triggering, backfilling, deleting and reading schedules. See also ``ticks``."""
+"""Pausing, resuming, triggering, backfilling, deleting and reading schedules. See also ``ticks``.
+
+A backfill also runs during a pause. An unfinished run of a deleted schedule counts as the previous run of a
+new schedule with the same name.
+"""
 
 from __future__ import annotations
 

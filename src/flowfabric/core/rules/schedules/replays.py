@@ -3,6 +3,8 @@
 A replay that may start is listed as running in both of the schedule's queues, so it is the previous run for
 the next scheduled time and for a backfill. The end of a run starts the next waiting replay; see
 ``shared.transitions``.
+
+A waiting replay goes before queued times, and its wait does not count towards its deadline.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A schedule and its executions share a partition. A single commit submits a run and advances the schedule past
 the run's time, so each scheduled time gets one execution, even if several processes tick concurrently or
 crash.
+
+A run's time zone is stored in a tag, so a run that already has 64 tags gets a fixed offset instead. A process
+that does not know a schedule's zone leaves that schedule to the other processes.
 """
 
 from __future__ import annotations

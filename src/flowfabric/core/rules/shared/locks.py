@@ -1,4 +1,8 @@
-"""An execution's side of its lock: requesting it and releasing it. See ``core.rules.locks``."""
+"""An execution's side of its lock: requesting it and releasing it. See ``core.rules.locks``.
+
+Replaying a parent with its journal does not run a child again that relied on an outdated state, so the parent
+sees the same failure. A failed rollback can always be replayed, and sees the state that it first read.
+"""
 
 from __future__ import annotations
 
