@@ -1,4 +1,7 @@
-"""A codec that keeps large values in a folder or a bucket."""
+"""A codec that keeps large values in a folder or a bucket.
+
+A blob is durable before the record that refers to it is committed, and its digest is checked when it is read.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Noticing a coroutine that a handler drops outside its steps without having awaited it.
 
 Python calls ``warnings._warn_unawaited_coroutine`` at that moment, so an awaited call costs nothing.
+
+A coroutine that an exception or a cancellation leaves behind does not count. A handler without the parameter
+``task`` is not held back, because each new try would repeat its effects.
 """
 
 from __future__ import annotations

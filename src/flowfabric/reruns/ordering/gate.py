@@ -12,6 +12,9 @@ each try of a step has its own gate for the calls inside the step.
 - A call with no concurrent activity is not listed in the order, so it adds no storage cost.
 
 The journal stores the order; see ``flowfabric.task.journal.gate_log``.
+
+A deployment can still reorder an old run's branches by adding a second note or progress report between two
+steps. An ``asyncio.timeout`` that it adds around another gets the inner one's recorded deadline.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The plain collections and records that a function defined in the handler takes from it count as arguments.
 Such a step's entry has the digests of its arguments as the step has left them. If the step has also returned
 the changed argument, a re-run repeats the change. Otherwise a strict handler is held back.
+
+So is a rollback, if a compensation was registered after that step or is given the changed object.
 """
 
 from __future__ import annotations

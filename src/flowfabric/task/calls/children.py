@@ -3,6 +3,10 @@
 The journal has one entry for all the children of a call. Their results are stored with the children, and each
 re-run reads them from there. A result is copied into the journal only if it is small and the call has a
 single child.
+
+In a replay, a child from ``submit`` whose failure the parent has handled, or that a client has cancelled
+without its parent, runs again only if the parent awaits it again. A fork does not submit such a child again,
+nor one that was submitted in a recorded step or by a completed child; replay that one by its id.
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ The re-run may reach a compensation that is not stored: the handler stopped betw
 ``on_rollback``, or the code has changed. It is registered only if the re-run has also reached all stored
 compensations, because it may otherwise be one of those under a new name. For the same reason, a re-run of
 another version registers it only when its next new call has passed the check for skipped steps.
+
+After a success, ``on_end`` functions neither await nor cancel the children, and ``cancel(rollback=False)``
+completes the run without the remaining functions.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@
 - A submission to a closed lane waits until the lane reopens, so that closing a lane does not make handlers
   fail.
 - Earlier releases did not journal these calls, so a call without an entry never counts as a journal mismatch.
+
+In a thread without the handler's context variables, only calls to children are journalled. A wait inside a
+sync handler's ``asyncio.run(main())`` stays on the worker if ``main`` has started other tasks or timers.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@
 - A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
   outer step. So is its deadline.
 - A try of a step with ``undo=`` runs in an asyncio task of its own, which the handler cannot cancel.
+
+A step's ``StopIteration`` reaches the handler as a ``RuntimeError``, as from any coroutine. A step with a
+deadline or unlimited retries still grows the journal if each try catches the error of an inner step or wait.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ run that has executed a step can tell, so it stores the list, and re-runs correc
 A run that loses its lease stores nothing, so the store tells the next one the names of its running steps.
 
 A step with ``undo=`` registers within its own call, so it is never open.
+
+Each shielded try costs one more commit, which lets ``explain`` name the step that a cancellation waits for. A
+shielded step that reads another branch's queue needs a ``timeout``, or a cancellation could wait for ever.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ A text is split into words. The members of a collection form one *column*, and s
 a table has a few digests however long it is, and most of the work on it is done by built-in functions.
 
 Reading is bounded, runs none of the user's code, and never raises. A part that cannot be read is unknown.
+
+A list of more than 16 scalars, a text after its 32nd word, and whatever follows a call's first 150 or so
+digests have one digest for all their parts. Members after the first million count as equal, and the contents
+of dependencies are ignored. A repeatedly passed collection of more than 1,000 items, or 10,000 nested ones,
+is read again only when an item is added, removed or replaced.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ The exception is a call for which the run is already held back; see ``drift_hold
 
 Drift is reported before the run's next new call, or else at its end. A strict run is held back only
 then, so that any evidence which cannot be waived comes first.
+
+A step without arguments is compared by the texts and numbers in its closure. Arguments are not compared for a
+failed call, a leftover, a compensation, a call inside a step or an ``except`` block, a step that modifies
+them, or a request whose query may hold a credential.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Each entry replaces the one before it, and one without calls ends the hold-back. The entries have the role
 ``DRIFT`` and a name of their own, so the servers of format 5 accept them and its workers ignore them.
+
+Another minor version of Python also ends the hold-back.
 """
 
 from __future__ import annotations

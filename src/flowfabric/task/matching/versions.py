@@ -10,6 +10,8 @@ There are five symptoms:
 - A recorded call is given another item of a recorded set; see ``received_sets``.
 - The handler returns before a recorded step, or its own code raises before a recorded call.
 - A restart would discard a received signal that the code has not reached.
+
+A submission that replaces a recorded one counts as a renamed step, unless the handler has ``strict=False``.
 """
 
 from __future__ import annotations

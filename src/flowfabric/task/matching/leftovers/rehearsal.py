@@ -6,6 +6,12 @@ A value that differs in it cannot depend on the outcome of a call.
 The rehearsal precedes the retry. Begun only at the first difference, it would have to interrupt running
 steps, or run beside a handler that holds its locks. A measurement holds only for its line, because a status
 with a time in an ``except`` block says nothing about the one after it.
+
+The rehearsal cannot decide if it exceeds its time limit, if the calling function has been edited, or if a
+varying value has only one digest for all its parts, as a request's body has. The run may then be held back,
+but a clean-up step with other arguments still runs. Sleeps, notes, tags, reservations and questions are
+reused only if their values equal those of the failed attempt or of its rehearsal, so a clock value repeats
+them.
 """
 
 from __future__ import annotations
