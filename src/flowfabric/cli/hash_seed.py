@@ -5,6 +5,12 @@ but importing it may be slow and have side effects. So a worker first takes the 
 settings name, and restarts after the import only if that was not possible or the app uses another store.
 A new store has no seed, and must not be created before the app has chosen it. So the worker picks a seed,
 and offers it after the import. ``debug`` restarts in the same way, with the seed of its recording.
+
+The seed stays random without a warning for ``check``, ``dev``, in-memory stores, ``python -R`` and apps with
+``store=``. It stays random with a warning under a debugger, under a trace or profile function other than
+coverage.py's or cProfile's, with ``-E`` or ``-I``, if ``--config`` is a pipe, and if the server cannot supply
+it. If the operating system refuses the restart, the worker exits with 1. Between two imports, ``atexit``
+functions get five seconds.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A request with the right secret and a non-empty user header is made by that user. Only the secret's digest is
 kept, and no error repeats a value that could be the secret.
+
+A valid token, or a route that needs none, makes the server ignore the proxy's headers. Otherwise a repeated
+user, groups or secret header gets 400. Entries are never merged, and a name that differs from a ``[[user]]``
+only in case is refused, whatever its groups.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ DNS rebinding, and only its own origin, which prevents cross-site requests. A pr
 it reachable from other machines, so requests that show one get only answer links and health checks.
 The origin is also checked for users whom a proxy signs in, because their browsers send the proxy's cookie by
 themselves.
+
+A request counts as forwarded if it has ``Forwarded``, ``Via``, ``X-Forwarded-*``, ``X-Original-*``, or a
+header for the client's address such as ``X-Real-IP``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 A credential is recognised by the name of its attribute, key, header or parameter, by its position in a URL,
 or by its format. Once recognised, it is masked in the rest of the text too. Escaped text is read as its
 recipient would read it, and only the secret's own characters are replaced. Masking takes linear time.
+
+A secret is recognised even if it is percent-encoded or escaped up to three times, but not if its beginning is
+cut off, or if it spans several lines without quotes. Neither ``-p …`` nor ``password:…`` without a space is
+recognised. If the whole name is ``token``, ``auth``, ``credential(s)`` or ``cookies``, values in tuples or
+under 8 characters stay visible.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ Invariants:
 - Either both periods are stored, or neither.
 - Storing and declaring leave each other's periods as they are.
 - Changing them removes nothing, and writes no other record: a hold names its period, but not its length.
+
+While processes with different settings run their duties, the longest periods stay declared, and a process
+without duties can only lengthen them. A server's clients, ``flowfabric retention``, ``check`` and ``debug``
+declare nothing.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The newest worker that runs duties is the *leader*, and the next one its *deputy*. All other processes *stand
 by*: they look at a duty only every few seconds, and sweep only if its first due entry stays where it is.
 The order is a hint. If it is wrong, a sweep is late or is made twice.
+
+A dead worker loses the lead to the next worker that starts, or when its registration expires. One that shuts
+down hands the lead over at once, or within two seconds on PostgreSQL without ``LISTEN``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The route that exports runs with their inputs and results."""
+"""The route that exports runs with their inputs and results.
+
+An export is entered in the operator log when it begins, with its format and filter, but without the text of
+``contains``. If that entry fails or takes over two seconds, the export goes on, and the server logs a
+warning.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The latest commits are in the write-ahead log, so a copy of the database file alone would miss them. A backup
 reads all pages from one snapshot while other connections keep writing. It gets its final name only once it
 is complete, verified and synced to disk.
+
+A backup includes the user's own tables, but its integrity check skips those with custom collations or
+functions. A killed backup leaves a ``.partial-`` file, which can be deleted.
 """
 
 from __future__ import annotations

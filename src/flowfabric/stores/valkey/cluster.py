@@ -2,6 +2,9 @@
 
 A standalone server owns all slots, and may be discovered through Sentinel. In a cluster, any node can report
 the slot map. If the cached map is out of date, a node answers with a redirect.
+
+Shards commit separately. So their events may be logged in either order, and just after a lane is paused or a
+budget is spent, workers may still start the runs that they were already claiming.
 """
 
 from __future__ import annotations
