@@ -5,12 +5,13 @@ import logging
 import tempfile
 from pathlib import Path
 
-from flowfabric import Fatal, FlowFabric, Task
+from flowfabric import Fatal, FlowFabric, Task, step
 
 ff = FlowFabric()
 
 
-def list_files(folder: str) -> list[str]:
+@step
+def list_files(folder: str) -> list[str]:  # a step, because the folder may change
     return sorted(str(path) for path in Path(folder).iterdir())
 
 
@@ -24,7 +25,7 @@ def count_words(path: str) -> int:
 
 @ff.handler
 async def word_report(task: Task, folder: str) -> str:
-    paths = await task.step("list", list_files, folder)  # a step, because the folder may change
+    paths = await task.step(list_files, folder)  # runs the sync step in a thread
     results = await task.map(count_words, paths, concurrency=20, return_exceptions=True)
     counts = [result for result in results if isinstance(result, int)]
     broken = [

@@ -7,7 +7,7 @@ import asyncio
 from datetime import date, datetime, timedelta
 from zoneinfo import ZoneInfo
 
-from flowfabric import Cron, FlowFabric, Task
+from flowfabric import Cron, FlowFabric, Task, step
 from flowfabric.testing import simulate
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -15,15 +15,21 @@ BERLIN = ZoneInfo("Europe/Berlin")
 ff = FlowFabric()
 
 
+@step(retries=3)
 async def count_orders(day: date) -> int:
     return 100 + day.day
 
 
-@ff.handler(schedule=Cron("30 2 * * *", tz="Europe/Berlin", catch_up="all", overlap="queue"), retries=3)
+@step(retries=3)
+async def send(report: str) -> None:
+    print(report)
+
+
+@ff.handler(schedule=Cron("30 2 * * *", tz="Europe/Berlin", catch_up="all", overlap="queue"))
 async def nightly_report(task: Task) -> None:
     due = task.scheduled_at  # not the current time: a late run reports on its own day
-    orders = await task.step("count", count_orders, due.date() - timedelta(days=1))
-    await task.step("send", print, f"{due:%a %H:%M}: {orders} orders yesterday")
+    orders = await count_orders(due.date() - timedelta(days=1))
+    await send(f"{due:%a %H:%M}: {orders} orders yesterday")
 
 
 async def main() -> None:

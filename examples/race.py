@@ -2,11 +2,12 @@
 
 import asyncio
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, Task, step
 
 ff = FlowFabric()
 
 
+@step
 async def quote(provider: str, seconds: float) -> str:
     print("Asking", provider)
     try:
@@ -19,10 +20,7 @@ async def quote(provider: str, seconds: float) -> str:
 
 @ff.handler
 async def choose_carrier(task: Task) -> str:
-    winner = await task.race(
-        task.step("ask tortoise", quote, "Tortoise Post", 60),
-        task.step("ask hare", quote, "Hare Express", 0.2),
-    )
+    winner = await task.race(quote("Tortoise Post", 60), quote("Hare Express", 0.2))
     await task.sleep(0.1)  # the re-run after this sleep gets the same winner from the journal
     return winner
 

@@ -3,28 +3,27 @@
 import asyncio
 import logging
 
-from flowfabric import Fatal, FlowFabric, RunFailed, Task
+from flowfabric import Fatal, FlowFabric, RunFailed, Task, step
 
 ff = FlowFabric()
 
 
+async def cancel(booking: str, service: str, city: str) -> None:  # gets the result, then the arguments
+    print("Cancelled the", booking)
+
+
+@step(retries=3, undo=cancel)
 async def book(service: str, city: str) -> str:
     if service == "flight":
-        raise Fatal(f"no seats to {city}")
+        raise Fatal(f"no seats to {city}")  # fails without retries
     print("Booked the", service)
     return f"{service} in {city}"
 
 
-async def cancel(booking: str) -> None:
-    print("Cancelled the", booking)
-
-
 @ff.handler
 async def book_trip(task: Task, city: str) -> None:
-    patient = task.with_options(retries=3, shield=True)
     for service in ("hotel", "car", "flight"):
-        booking = await patient.step(f"book {service}", book, service, city)
-        await task.on_rollback(f"cancel {service}", cancel, booking)
+        await book(service, city)
 
 
 async def main() -> None:

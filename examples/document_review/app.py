@@ -16,7 +16,7 @@ import msgspec
 
 from examples.document_review import analysis
 from examples.document_review.witness import witnessed
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, Task, step
 
 FOLDER: Final = Path(os.environ.get("REVIEW_FOLDER", "review"))
 REVIEWER: Final = "ada"
@@ -65,29 +65,28 @@ class Review(msgspec.Struct, frozen=True):
 @ff.handler(lane="documents")
 async def review(task: Task, document: Document) -> Review:
     """Study a document, ask a person, and file the review if the person approves."""
-    text = await task.step("read", read, task, document)
+    text = await read(task, document)
     await task.progress(20, "read")
-    study = await task.step("study", study_text, task, text)
+    findings = await study(task, text)
     await task.progress(60, "studied")
-    await task.step("ask", ask, task, document, study)
+    await ask(task, document, findings)
     decision = await task.wait_for_approval(
         question=f"Approve {document.name}?", of=[REVIEWER], timeout=timedelta(days=2)
     )
     await task.progress(90, "decided")
     comment = decision.answers[0].payload.comment
-    record = (
-        await task.step("file", file_review, task, document, study, comment) if decision.approved else None
-    )
+    record = await file(task, document, findings, comment) if decision.approved else None
     return Review(
         document=document.name,
         verdict="approved" if decision.approved else "rejected",
         reviewer=decision.answers[0].by,
-        words=study.statistics.words,
-        headings=len(study.headings),
+        words=findings.statistics.words,
+        headings=len(findings.headings),
         record=record,
     )
 
 
+@step
 async def read(task: Task, document: Document) -> str:
     """Read the document's text."""
     with witnessed(FOLDER / "witness", task, "read"):
@@ -96,7 +95,8 @@ async def read(task: Task, document: Document) -> str:
     return text
 
 
-async def study_text(task: Task, text: str) -> Study:
+@step
+async def study(task: Task, text: str) -> Study:
     """Analyse the text, and emit a frame for each section."""
     with witnessed(FOLDER / "witness", task, "study"):
         sections = analysis.sections(text)
@@ -112,21 +112,23 @@ async def study_text(task: Task, text: str) -> Study:
     return Study(headings=headings, key_sentences=best, statistics=statistics)
 
 
-async def ask(task: Task, document: Document, study: Study) -> str:
+@step
+async def ask(task: Task, document: Document, findings: Study) -> str:
     """Write a letter with the analysis to the reviewer's inbox."""
     with witnessed(FOLDER / "witness", task, "ask"):
-        letter = Letter(document.name, task.execution_id, study)
+        letter = Letter(document.name, task.execution_id, findings)
         name = document.name.replace("/", "-") + ".json"
         await asyncio.to_thread(_write_whole, FOLDER / "inbox" / name, msgspec.json.encode(letter))
         await task.emit("step", {"step": "ask", "found": "waits for the reviewer"})
     return name
 
 
-async def file_review(task: Task, document: Document, study: Study, comment: str) -> str:
+@step
+async def file(task: Task, document: Document, findings: Study, comment: str) -> str:
     """Write the review into the folder of records."""
     with witnessed(FOLDER / "witness", task, "file"):
         lines = [f"# Review of {document.name}", "", f"Approved by {REVIEWER}.", comment, ""]
-        lines += ["## Key sentences", "", *(f"- {sentence}" for sentence in study.key_sentences)]
+        lines += ["## Key sentences", "", *(f"- {sentence}" for sentence in findings.key_sentences)]
         path = FOLDER / "records" / (document.name.replace("/", "-") + ".review.md")
         await asyncio.to_thread(_write_whole, path, "\n".join(lines).encode() + b"\n")
         await task.emit("step", {"step": "file", "found": path.name})
@@ -137,6 +139,6 @@ def _write_whole(path: Path, data: bytes) -> None:
     """Write a file atomically, which is also safe if the step runs twice."""
     draft = path.with_suffix(f".{os.getpid()}.draft")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(data)
+    with os.fdopen(descriptor, "wb") as output:
+        output.write(data)
     draft.replace(path)

@@ -5,7 +5,7 @@ from datetime import timedelta
 from flask import Blueprint, Flask, current_app, request
 from flask_sqlalchemy import SQLAlchemy
 
-from flowfabric import SyncTask
+from flowfabric import SyncTask, step
 from flowfabric.integrations.flask import init_app
 from flowfabric.sync import FlowFabric
 
@@ -40,22 +40,25 @@ class Item(db.Model):
 
 @ff.handler
 def fulfil(task: SyncTask, order_id: int) -> None:
-    item_ids = task.step("list", list_items, order_id)
+    item_ids = list_items(order_id)
     task.map(pack, item_ids, concurrency=4)
-    task.step("ship", set_status, order_id, "shipped")
+    set_status(order_id, "shipped")
     task.sleep(timedelta(days=14))  # the period for returns
-    task.step("close", set_status, order_id, "closed")
+    set_status(order_id, "closed")
 
 
+@step
 def list_items(order_id: int) -> list[int]:
     return [item.id for item in db.session.get_one(Order, order_id).items]
 
 
+@step
 def pack(item_id: int) -> None:
     db.session.get_one(Item, item_id).is_packed = True
     db.session.commit()
 
 
+@step
 def set_status(order_id: int, status: str) -> None:
     db.session.get_one(Order, order_id).status = status
     db.session.commit()

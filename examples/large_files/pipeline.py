@@ -7,7 +7,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable
 
-from flowfabric import Fatal, FlowFabric, SyncTask
+from flowfabric import Fatal, FlowFabric, SyncTask, step
 from flowfabric.codec import Encrypt, Offload
 
 log = logging.getLogger("pipeline")
@@ -22,10 +22,11 @@ ff = FlowFabric(
 
 @ff.handler(retries=3)
 def statement(task: SyncTask, payments: bytes) -> bytes:
-    cleaned = task.step("clean", clean, payments)
-    return task.step("add balances", add_balances, cleaned)
+    cleaned = clean(payments)
+    return add_balances(cleaned)
 
 
+@step
 def clean(payments: bytes) -> bytes:
     """Check the rows of id, customer and cents, and drop repeated payments."""
     log.info("Cleaning %d bytes", len(payments))
@@ -39,6 +40,7 @@ def clean(payments: bytes) -> bytes:
     return write_rows(unique.values())
 
 
+@step
 def add_balances(payments: bytes) -> bytes:
     """Group the payments by customer, and add the customer's balance to each."""
     log.info("Adding balances to %d bytes", len(payments))

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, Task, step
 
 ff = FlowFabric()
 
@@ -28,10 +28,15 @@ async def digest(task: Task) -> list[str]:
     return sorted((await task.inputs(str)).values())
 
 
+@step
+async def mail(reader: str, text: str) -> None:
+    print(f"Dear {reader}: {text}")
+
+
 @ff.handler
 async def send(task: Task, reader: str) -> None:
     parts = await task.inputs()
-    await task.step("mail", print, f"Dear {reader}: {', '.join(parts['digest'])}; it is {parts['weather']}.")
+    await mail(reader, f"{', '.join(parts['digest'])}; it is {parts['weather']}.")
 
 
 def plan_and_submit(*sources: str) -> str:

@@ -9,7 +9,7 @@ import uvicorn
 from fastapi import Depends, FastAPI, Request, Response
 from fastapi.responses import FileResponse
 
-from flowfabric import FlowFabric, FlowFabricError, Run, Task
+from flowfabric import FlowFabric, FlowFabricError, Run, Task, step
 from flowfabric.integrations.fastapi import error_response, event_stream, find_run, lifespan
 
 ff = FlowFabric()
@@ -33,15 +33,17 @@ async def page() -> Response:
     return FileResponse(Path(__file__).with_name("index.html"))
 
 
+@step
+async def load(task: Task, end: int, rows: int) -> None:
+    await asyncio.sleep(0.3)  # insert a thousand rows here
+    # Inside the step, so that the bar does not start over after a restart.
+    await task.progress(100 * end // rows, f"{end} of {rows} rows")
+
+
 @ff.handler
 async def import_rows(task: Task, rows: int) -> None:
-    async def load(end: int) -> None:
-        await asyncio.sleep(0.3)  # insert a thousand rows here
-        # Inside the step, so that the bar does not start over after a restart.
-        await task.progress(100 * end // rows, f"{end} of {rows} rows")
-
     for start in range(0, rows, 1_000):
-        await task.step("load", load, min(start + 1_000, rows))
+        await load(task, min(start + 1_000, rows), rows)
 
 
 if __name__ == "__main__":

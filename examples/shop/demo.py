@@ -9,7 +9,7 @@ from fastapi import FastAPI, HTTPException
 from orders import save_order
 from pydantic import BaseModel
 
-from flowfabric import FlowFabric, FlowFabricError, Task
+from flowfabric import FlowFabric, FlowFabricError, Task, step
 from flowfabric.integrations.fastapi import error_response, lifespan
 
 ff = FlowFabric()
@@ -22,10 +22,15 @@ class Payment(BaseModel):
     cents: int
 
 
+@step
+async def ship(item: str, cents: int) -> None:
+    print(f"Shipped the {item} for {cents} cents")
+
+
 @ff.handler(signals={"paid": Payment})
 async def fulfil(task: Task, item: str) -> None:
     paid = await task.wait_for_signal("paid", payload_type=Payment, timeout=timedelta(days=3))
-    await task.step("ship", print, f"Shipped the {item} for {paid.payload.cents} cents")
+    await ship(item, paid.payload.cents)
 
 
 @app.put("/orders/{order_id}")

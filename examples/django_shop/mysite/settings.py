@@ -10,7 +10,7 @@ ROOT_URLCONF = "mysite.urls"
 STATIC_URL = "static/"
 LOGIN_URL = "/admin/login/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}  # needs Django 6.1
 
 INSTALLED_APPS = [
     "django.contrib.admin",

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
-from flowfabric import Fatal, FlowFabric, Task
+from flowfabric import Fatal, FlowFabric, Task, step
 
 ff = FlowFabric()
 
@@ -39,10 +39,15 @@ class Category:
     children: list[Category] = field(default_factory=list)
 
 
+@step
+async def price(items: list[Item]) -> int:
+    return sum(item.cents * item.quantity for item in items)
+
+
 @ff.handler(signals={"paid": Payment})
 async def order(task: Task, order: Order) -> Receipt:
     """Price an order, and wait for its payment."""
-    total = await task.step("price", lambda: sum(item.cents * item.quantity for item in order.items))
+    total = await price(order.items)
     payment = await task.wait_for_signal("paid", payload_type=Payment)
     await task.emit("receipt", {"total": total})
     return Receipt(total, payment.payload.reference)
