@@ -329,7 +329,7 @@ def render_configuration() -> str:
         "",
         "## Background duties",
         "",
-        "Every process on the store can run these duties; [two of them lead](../deployment.md#background-work).",
+        "Every process on the store can run these duties; [two lead](../deployment.md#background-work).",
         "A duty also wakes before its interval ends if an entry becomes due.",
         "The rows with the index `due_execution` run as one duty, at the shortest of their intervals.",
         "",

@@ -669,6 +669,7 @@ OTHERS: Final = {
     "PGPORT": "PostgreSQL's port, if the URL has none.",
     "PGPASSFILE": "PostgreSQL's password file, if the URL has no `passfile`. Default: `~/.pgpass`.",
     "APPDATA": "On Windows, its folder `postgresql` has the default `pgpass.conf` and certificates.",
+    "FF_BENCH_CASES": "A regular expression for the cases that `bench breadth` measures. Default: all.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
         "The number of waiting runs, and of ended runs, that `bench growth` uses. Default: 1000000."
@@ -708,7 +709,7 @@ REPLACED: Final = {
         "Not needed: the Valkey function library is reloaded automatically when it "
         "differs from the expected version."
     ),
-    "FF_SENTRY_DSN": "Log with `FF_LOG_FORMAT=json` and let your collector forward errors.",
+    "FF_SENTRY_DSN": "Initialise Sentry's SDK in your app; see `flowfabric docs monitoring#sentry`.",
     "FF_SENTRY_ENVIRONMENT": "See `FF_SENTRY_DSN`.",
     "FF_SENTRY_RELEASE": "See `FF_SENTRY_DSN`.",
     "FF_BACKEND_ACCEPT_UNREADY": "Not supported: a server that cannot reach its store does not start.",

@@ -176,7 +176,7 @@ def once(
 def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a step function whose database writes are committed exactly once, even after a crash.
 
-    Use it as ``task.step("extend", once(task, sessions, extend), user)``. The function gets a new session
+    Call it inside a step, as ``once(task, sessions, extend)(user)``. The function gets a new session
     before its other arguments. Its writes, the step's key and its result are committed together, so a later
     try of the step returns that result without calling the function.
 

@@ -44,7 +44,7 @@ def test_a_reference_page_needs_no_folder_and_a_section_has_its_subsections(docs
     assert "\n### " not in text
 
 
-@pytest.mark.slow
+@pytest.mark.subprocess
 def test_every_address_in_the_code_the_deployment_files_and_the_pages_can_be_printed(docs):
     address = re.compile(r"flowfabric docs ([a-z][\w/#-]+)|\b(docs/(?!contributing)[\w/-]+\.md(?:#[\w-]+)?)")
     shipped = ("src/", "deploy/", "docs/", "examples/", "README.md")

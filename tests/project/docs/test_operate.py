@@ -189,7 +189,9 @@ def test_compose_scrapes_its_processes_and_evaluates_the_alert_of_the_manual() -
     assert values["metrics_listen"] == f"0.0.0.0:{targets['port']}"
     assert all(values[name] for name in ("health_listen", "max_runs", "max_memory", "max_process_runs"))
     [rules] = prometheus["rule_files"]
-    assert yaml.safe_load(files[rules]) == yaml.safe_load((DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))
+    assert yaml.safe_load(files[rules]) == yaml.safe_load(
+        (DEPLOY / "alerts.yaml").read_text(encoding="utf-8")
+    )
 
 
 def test_every_alert_has_advice_in_the_guide_and_a_test_in_which_it_fires():

@@ -39,7 +39,7 @@ _SET_LOCALLY = "SELECT " + ", ".join(f"set_config('{name}', %s, true)" for name 
 def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
     """Return a step function whose database writes are committed exactly once, even after a crash.
 
-    Use it as ``task.step("extend", once(task, extend), user)``, and in an async handler inside
+    Call it inside a step, as ``once(task, extend)(user)``, and in an async step through
     ``sync_to_async``. The function runs in ``transaction.atomic``. Its writes, the step's key and its result
     are committed together, so a later try of the step returns that result without calling the function.
     If an ``on_commit`` callback raises, the error is logged and the step keeps its result.
