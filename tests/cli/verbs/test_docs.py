@@ -59,6 +59,11 @@ def test_every_address_in_the_code_the_deployment_files_and_the_pages_can_be_pri
         assert docs(one).out.startswith("#"), one
 
 
+@pytest.mark.parametrize("name", ["changelog", "../CHANGELOG.md"])
+def test_the_changelog_can_be_printed(docs, name):
+    assert "\n### Upgrade steps\n" in docs(name).out
+
+
 def test_all_sections_with_one_anchor_are_printed(docs):
     assert docs("api#api-once").out.count("### once\n") == 2
 

@@ -8,13 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_each, print_note, print_result
-from flowfabric.util.manual import FIRST_PAGE, manual_pages
+from flowfabric.util.manual import FIRST_PAGE, Page, manual_pages
 
 if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import Iterable
-
-    from flowfabric.util.manual import Page
 
 PASSAGES_MAX: Final = 30
 """A search of the whole manual prints this many passages, and names the pages of the others; JSON has all."""
@@ -37,7 +35,11 @@ def docs(arguments: Namespace) -> int:
     # Links and messages write a page's name as a path.
     path, _, anchor = arguments.page.replace("\\", "/").lower().partition("#")
     name = path.removeprefix("docs/").removesuffix(".md")
-    if (page := pages.get(name) or pages.get(f"reference/{name}")) is None:
+    if name in ("changelog", "../changelog"):  # It is beside the manual's folder, in a wheel too.
+        page: Page | None = Page("changelog", pages[FIRST_PAGE].path.parents[1] / "CHANGELOG.md")
+    else:
+        page = pages.get(name) or pages.get(f"reference/{name}")
+    if page is None:
         if name.startswith(("../", "contributing/")):
             raise UsageError(f"{arguments.page!r} is in FlowFabric's repository, and is not installed.")
         subject = name.removeprefix("reference/")
