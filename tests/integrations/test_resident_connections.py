@@ -1,12 +1,13 @@
 """A resident sync handler holds no database connection, and loses none that its code relies on."""
 
+import gc
 from functools import cache
 
 import pytest
 from django.db import connection, connections, models, transaction
 from flask import Flask, current_app
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 from flowfabric import SyncTask
@@ -87,6 +88,7 @@ def open_cursor(task):
 
 
 @pytest.mark.server
+@pytest.mark.filterwarnings("ignore:.*ServerSideCursor.*:ResourceWarning")  # that of an interrupted loop
 @pytest.mark.parametrize(
     ("code", "resident", "starts", "is_closed"),
     [
@@ -116,11 +118,14 @@ def test_djangos_connections_are_closed_unless_the_handler_needs_their_session(
         assert starts_of(FlowFabric(), noting, check, resident=resident) == (starts, "a")
     finally:
         connection.close()
+        gc.collect()  # while the filter applies
 
 
 @pytest.mark.parametrize(("commits", "starts"), [(True, 1), (False, 2)])
 def test_an_open_scoped_session_means_a_re_run(tmp_path, commits, starts):
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    engine = create_engine(
+        f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool
+    )  # A session may outlast the test.
     session = scoped_session(sessionmaker(engine))
 
     def read():
