@@ -147,7 +147,7 @@ def test_the_processor_time_of_a_worker_includes_the_processes_that_its_template
 def test_the_pool_of_a_killed_process_is_not_taken_for_a_disturbance() -> None:
     with open_rig("tasks.plain_flowfabric", SQLITE) as rig:
         [worker] = rig.start_processes(1)
-        worker.order("prepare", "prefork")
+        worker.order("prepare", "prefork", 1)
         worker.order("fill", 1)
         worker.order("background", "work")
         rig.wait_for("job", 1)
