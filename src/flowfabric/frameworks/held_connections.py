@@ -52,7 +52,7 @@ class HeldConnections:
 
     @property
     def needs_django_session(self) -> bool:
-        """Whether closing the run's Django connections could change what its code does next."""
+        """Whether the handler has an open Django cursor, or may have set session state outside steps."""
         return self._has_session_state or bool(self._cursors)
 
     def obstacle(self) -> str:

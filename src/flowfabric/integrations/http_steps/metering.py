@@ -1,4 +1,4 @@
-"""Telling the meter what a response with a 2xx status has cost.
+"""Reporting the token usage of a 2xx response to the meter.
 
 Fetching a stored answer counts no tokens, unless it is that of a batch or a background request; Vertex AI's
 batches report none. A GET of anything else counts its reported usage only if the client has ``reserve``.
