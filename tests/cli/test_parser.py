@@ -57,6 +57,26 @@ def test_a_wrong_command_line_is_answered_in_one_line_with_code_2(
     assert re.fullmatch(r"error: .*See 'flowfabric.*--help'\. \[usage\]\n", printed.err)
 
 
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ("cancel --key order-1 --reason duplicate", "unrecognized arguments: --reason."),
+        ("replay --reason duplicate", "unrecognized arguments: --reason."),
+        ("show --format csv", "unrecognized arguments: --format."),
+        ("debug app:ff --reason duplicate", "unrecognized arguments: --reason."),
+        ("lane --reason duplicate list", "unrecognized arguments: --reason."),
+        ("cancel --secret=hunter2 duplicate", "unrecognized arguments: --secret."),
+        ("cancel --because=late duplicate", "'duplicate' is not a run id"),
+        ("cancel --because '--late again' duplicate", "'duplicate' is not a run id"),
+        ("cancel -- --duplicate", "'--duplicate' is not a run id"),
+        ("cancle --because late", "invalid choice: 'cancle'"),
+    ],
+)
+def test_an_unknown_option_is_blamed_instead_of_its_value(line, named, capsys) -> None:
+    assert main(shlex.split(line)) == 2
+    assert named in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("verb", VERBS)
 def test_every_verb_has_help(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([verb, "--help"]) == 0
