@@ -104,8 +104,8 @@ class Site:
             return
         raise Unauthorized(
             f"This server has no tokens, so {requests} reaches only answer links and health checks. "
-            "Configure API tokens. If something else keeps strangers out, pass --insecure "
-            "(FF_INSECURE, or insecure in ServerOptions)."
+            "Configure API tokens. If something else keeps strangers out, start the server with "
+            "--insecure or FF_INSECURE=on, or give a mounted app insecure=True in its ServerOptions."
         )
 
     def require_named_origin(self, scope: Scope, headers: Mapping[bytes, bytes]) -> None:
