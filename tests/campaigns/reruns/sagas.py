@@ -47,10 +47,20 @@ class SagaTrial(Trial):
     async def compare_with_plain_asyncio(self):
         """A run that is stopped on its way has other values."""
 
+    def has_failed_in_cleanup(self, view):
+        """Return whether the outage struck a cancelled run's ``finally`` step, which fails the rollback."""
+        may_have = self.cancelling is not None and "# step in finally" in self.program.source
+        return (
+            may_have
+            and "could not run 'work' (1 sub" in view.failure_reason
+            and "Outage" in view.failure_reason
+        )
+
     async def judge(self, run):
         view = await run.view()
         states = ("cancelled", "failed") if self.program.is_rolled_back else ("completed",)
-        if view.public_state not in states or view.failure_category == "rollback_failed":
+        is_unexcused = view.failure_category == "rollback_failed" and not self.has_failed_in_cleanup(view)
+        if view.public_state not in states or is_unexcused:
             self.faults.append(f"it is {view.public_state}: {view.failure_reason or await run.explain()}")
         await self.judge_effects(run, is_rolled_back=self.program.is_rolled_back)
         self.counts[f"runs {view.public_state}"] += 1

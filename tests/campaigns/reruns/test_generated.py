@@ -51,7 +51,9 @@ async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cance
     assert await SagaTrial(program).play() == [], str(program)
 
 
-@pytest.mark.parametrize(("seed", "number"), [*((5, n) for n in range(24)), (210831, 581), (210831, 613)])
+@pytest.mark.parametrize(
+    ("seed", "number"), [*((5, n) for n in range(24)), (210831, 581), (210831, 613), (774004, 21)]
+)
 async def test_a_cancellation_runs_the_finally_block_once(seed, number):
     trial = CleanupTrial(generate(seed, number))
     assert await trial.play() == [], str(trial)
