@@ -100,18 +100,20 @@ class Console:
             stderr=other,
         )
         os.close(other)
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
+        # The thread may outlive `close`, after which the terminal's number can belong to another file.
+        threading.Thread(target=self._read, args=[os.dup(self._terminal)], daemon=True).start()
 
-    def _read(self):
-        with suppress(OSError):
-            while data := os.read(self._terminal, 65_536):
+    def _read(self, descriptor):
+        with suppress(OSError), os.fdopen(descriptor, "rb", buffering=0) as terminal:
+            while data := terminal.read(65_536):
                 self.output += data.decode(errors="replace")
 
     def press_ctrl_c(self):
         os.write(self._terminal, b"\x03")
 
     def close(self):
+        """End the program, and print what it showed, which pytest reports if the scene has failed."""
+        print(f"{self.process.args[3:]} has the exit code {self.process.poll()}:\n{self.output}")
         self.process.kill()
         self.process.wait()
         os.close(self._terminal)
@@ -135,6 +137,7 @@ class Scene:
             encoding=wine.ENCODING,
             errors="replace",
             check=False,
+            timeout=120,
         )
         assert done.returncode == code, done.stdout + done.stderr
         return (done.stderr if code else done.stdout).strip()
