@@ -993,6 +993,8 @@ class KeyReservation(Record):
     """The digest of the request without the options that its handler supplied. Empty before format 4."""
     default_checksums: tuple[int, ...] = ()
     """See ``CreateExecutionArgs``."""
+    tenant: str | None = None
+    """The request's tenant, with which a repeat is compared while the execution is still being created."""
 
     @property
     def identity(self) -> str:

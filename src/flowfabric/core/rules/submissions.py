@@ -436,6 +436,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             default_checksums=() if args.submission is None else args.submission.default_checksums,
             option_digests=options,
             given_digest=_given_digest(args),
+            tenant=None if args.submission is None else tenant_of(args.submission.tags),
             created_at=work.now,
             # A key stays bound while its execution is being created, even if its lifetime is very short.
             expires_at=min(work.now + max(args.window_ms, KEY_RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
@@ -467,9 +468,8 @@ def _repeats_for_same_tenant(work: Work, args: ReserveIdempotencyKeyArgs, bound:
     given = args.submission
     if given is None or TENANT_TAG not in given.tags:
         return False
-    # An execution that is still being created has no tenant to compare.
     first = work.read(Execution, bound.execution_id)
-    if first is not None and tenant_of(first.tags) != tenant_of(given.tags):
+    if (bound.tenant if first is None else tenant_of(first.tags)) != tenant_of(given.tags):
         return False
     other = replace(given, uncompared_tags=tuple({*given.uncompared_tags} ^ {TENANT_TAG}))
     return _repeats(work, replace(args, submission=other, digest=request_digest(other)), bound)
