@@ -314,6 +314,26 @@ class TestReplays:
         roll_back(book, second)
         assert states(book, first, second, third) == ["waiting", "rate_limited", "rate_limited"]
 
+    @pytest.mark.parametrize("waits_for_all", [True, False])
+    @pytest.mark.parametrize("first_child", ["has no replay left", "rolls back", "rolls back an old input"])
+    def test_an_earlier_cancellation_is_an_ordinary_failure_of_a_group_that_runs_again(
+        self, book, parent, first_child, waits_for_all
+    ):
+        last = submission(policy=ExecutionPolicy(max_replay_count=0))
+        corrects = first_child == "rolls back an old input"
+        children = (submission() if corrects else last, submission())
+        first, second = submit(book, parent, 2, children=children, concurrency=1, waits_for_all=waits_for_all)
+        book.run(requests.fail(**held(book, parent)))
+        book.run(requests.replay(parent, keep_journal=True, input_payload=b"2" if corrects else None))
+        if first_child != "has no replay left":
+            register(book, first)
+        deliver(book)
+        submit(book, parent, 2, children=children)
+        if first_child != "has no replay left":
+            roll_back(book, first)
+        deliver(book)
+        assert states(book, first, second) == ["cancelled", "waiting" if waits_for_all else "cancelled"]
+
     @pytest.mark.parametrize(
         ("before", "state"),
         [

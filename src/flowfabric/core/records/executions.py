@@ -210,6 +210,11 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
     If so, the child is replayed when its rollback finishes.
     """
+    has_earlier_cancellation: bool = False
+    """Whether the parent cancelled the child before it last submitted it, and has not done so since.
+
+    Such a cancellation does not mean that the siblings are being cancelled too.
+    """
     first_success: ChildSuccess | None = None
     """The child's first successful completion, recorded when the child is replayed.
 
