@@ -68,6 +68,8 @@ def rows_in_steps(task):
 def rows_of_the_orm(task):
     with transaction.atomic():
         letters().select_for_update().first()
+        letters().create(text="c").delete()
+        letters().filter(text="c").update(text="d")
     task.sleep(1)
     return letters().last().text
 
@@ -77,6 +79,23 @@ def session_state(task):
     select("SELECT set_config('shop.tenant', 'a', false)")
     task.sleep(1)
     return task.step("after", select, "SELECT current_setting('shop.tenant')")
+
+
+def session_state_from_raw(task):
+    list(letters().raw("SELECT 1 AS id, set_config('shop.tenant', 'a', false) AS text"))
+    task.sleep(1)
+    return task.step("after", select, "SELECT current_setting('shop.tenant', true)")
+
+
+def session_state_from_a_receiver(task):
+    def set_tenant(**_):
+        select("SELECT set_config('shop.tenant', 'a', false)")
+
+    models.signals.post_init.connect(set_tenant, letters().model)
+    letters().first()
+    models.signals.post_init.disconnect(set_tenant, letters().model)
+    task.sleep(1)
+    return task.step("after", select, "SELECT current_setting('shop.tenant', true)")
 
 
 def open_cursor(task):
@@ -97,6 +116,8 @@ def open_cursor(task):
         (rows_of_the_orm, None, 1, True),
         (session_state, None, 2, True),
         (session_state, True, 1, False),
+        (session_state_from_raw, None, 2, True),
+        (session_state_from_a_receiver, None, 2, True),
         (open_cursor, None, 2, True),
     ],
 )

@@ -23,7 +23,8 @@ from flowfabric.frameworks.django import is_django_ready
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_ORM: Final = ("django.db.models", "django.db.transaction")
+_ORM: Final = frozenset({"django.db.models.sql.compiler", "django.db.transaction"})
+"""The modules that run the SQL that Django itself writes, which that of ``raw()`` or a receiver is not."""
 
 _current: Final[ContextVar[HeldConnections | None]] = ContextVar("flowfabric_connections", default=None)
 
@@ -77,8 +78,8 @@ class HeldConnections:
         """Note a statement on one of Django's connections."""
         if not (self._has_session_state or self._is_inside_step()):
             self._cursors.add(cursor)  # The ORM drops it at once, except for `iterator()`.
-            modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
-            is_orm = any(module.startswith(_ORM) for module in modules)
+            modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+            is_orm = not _ORM.isdisjoint(modules)
             self._has_session_state = not (is_orm and (connection.autocommit or connection.in_atomic_block))
 
 
