@@ -15,7 +15,7 @@ from flowfabric.task.calls import rollback as rollbacks
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.editions import earlier_workers
-from tests.support.polling import until
+from tests.support.polling import block_until, until
 from tests.support.recordings import debug_both_ways
 from tests.support.simulations import everywhere
 
@@ -746,6 +746,8 @@ async def test_a_thread_that_outlives_its_cancelled_run_runs_its_block(ff, sim, 
     await until(lambda: "is stopped" in caplog.text)
     may_end.set()
     assert await until(lambda: did) == ["free"]
+    with pytest.raises(errors.ReplayNotAllowed, match="undone"):
+        await run.replay(keep_journal=True)
 
 
 @pytest.mark.realtime
@@ -1107,3 +1109,31 @@ async def test_a_flow_runs_the_blocks_of_the_members_that_it_cancels(ff, seat, s
         await run.cancel("unwanted")
     await sim.advance(600)
     assert (await run.member("seat").state(), did) == ("cancelled", ["hold", "free", "tell"])
+
+
+@pytest.mark.parametrize("next_call", ["step", "sleep", "child", "note"])
+async def test_a_cancelled_thread_without_a_block_keeps_its_journal(ff, sim, do_sync, did, next_call):
+    is_working = threading.Event()
+    calls = {
+        "step": lambda task: task.step("pack", int),
+        "sleep": lambda task: task.sleep(1),
+        "child": lambda task: task.call("pack"),
+        "note": lambda task: task.note(packed=True),
+    }
+    ff.handler(name="pack")(lambda: None)
+
+    @ff.handler
+    def job(task: SyncTask):
+        do_sync("charge")
+        if not is_working.is_set():
+            is_working.set()
+            block_until(lambda: runtime_of(task).journal.leased.lease.has_run_ended)
+        calls[next_call](task)
+        do_sync("ship")
+
+    run = await ff.submit(job)
+    await until(is_working.is_set)
+    await run.cancel()
+    await sim.settle()
+    await run.replay()
+    assert ((await run.wait()).public_state, did) == ("completed", ["charge", "ship"])

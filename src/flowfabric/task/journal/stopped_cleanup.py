@@ -96,10 +96,10 @@ class StoppedCleanup:
         lease, is_stopped = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
         if branch.is_in_step:
             is_here = any(one.is_unrecorded for one in current_tries()) or (
-                is_stopped and await self._place() is not Place.UNDER_LEASE
+                is_stopped and await self._place_for_step() is not Place.UNDER_LEASE
             )
             return Place.HERE if is_here else Place.UNDER_LEASE
-        place = await self._place() if is_stopped else Place.UNDER_LEASE
+        place = await self._place_for_step() if is_stopped else Place.UNDER_LEASE
         is_live = lease.cancellations and lease.phase is Phase.HELD and not self._has_left_calls
         if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not branch.has_lost:
             return place
@@ -146,6 +146,14 @@ class StoppedCleanup:
         if place is Place.HERE and is_cleanup and not call.is_optional and branch.framework is None:
             warn_of_cleanup(MAY_BE_SKIPPED, self._handler, call.name)
 
+    async def _place_for_step(self) -> Place:
+        """Return where a clean-up step runs, and tell the store of one that will leave no record."""
+        if (place := await self._place()) is Place.HERE:
+            report = replace(self._leased.lease.stop_report(has_stopped=False), cleans_up=True)
+            with suppress(errors.FlowFabricError):
+                await self._leased.report(report)
+        return place
+
     async def _place(self) -> Place:
         """Return where the clean-up runs. The store is asked once for all of the handler's branches."""
         lease = self._leased.lease
@@ -178,8 +186,6 @@ async def _ask(leased: LeasedEngine) -> Place:
             and not lease.has_compensations
             and details["lease_epoch"] == str(lease.claim.lease_epoch)
         ):
-            with suppress(errors.FlowFabricError):
-                await leased.report(replace(lease.stop_report(has_stopped=False), cleans_up=True))
             return Place.HERE
         lease.has_compensations |= "awaits_rollback" in details
     except errors.FlowFabricError:
