@@ -105,7 +105,7 @@ async def test_a_streaming_framework_is_suspended_for_retry_after(ff, sim, provi
 
 async def test_the_random_cache_key_of_the_agents_sdk_is_no_drift(ff, sim, provider, monkeypatch):
     # The SDK sends this key only to OpenAI's own address.
-    monkeypatch.setattr(agents.OpenAIResponsesModel, "_supports_default_prompt_cache_key", lambda _: True)
+    monkeypatch.setattr("agents.models.openai_responses.is_official_openai_client", lambda _: True)
 
     @ff.handler
     async def support(task: Task):
