@@ -300,6 +300,11 @@ class Cluster:
         for port, one in zip(self.ports[1:], self.servers[1:], strict=True):
             self.servers[0].ask("CLUSTER", "MEET", "127.0.0.1", str(port), one.settings["cluster-port"])
         self.until("cluster_state:ok", f"cluster_known_nodes:{len(self.servers)}")
+        block_until(lambda: all(map(self._hears_all, self.servers)), "the servers do not hear each other")
+
+    def _hears_all(self, one: Server) -> bool:
+        """Whether a server knows who sends on each inbound link. Until then, it drops published messages."""
+        return one.ask_all("CLUSTER", "LINKS").count(b"\r\nfrom\r\n") == len(self.servers) - 1
 
     def _follow(self, follower: Server, primary: Server) -> None:
         name = primary.ask_all("CLUSTER", "MYID").splitlines()[1].decode()
