@@ -1,7 +1,8 @@
 """A resident sync handler holds no database connection, and loses none that its code relies on."""
 
 import gc
-from functools import cache
+from contextlib import nullcontext
+from functools import cache, partial
 
 import pytest
 from django.db import connection, connections, models, transaction
@@ -69,7 +70,9 @@ def rows_of_the_orm(task):
     with transaction.atomic():
         letters().select_for_update().first()
         letters().create(text="c").delete()
-        letters().filter(text="c").update(text="d")
+        with transaction.atomic():
+            letters().filter(text="c").update(text="d")
+        transaction.on_commit(letters().count)
     task.sleep(1)
     return letters().last().text
 
@@ -98,6 +101,13 @@ def session_state_from_a_receiver(task):
     return task.step("after", select, "SELECT current_setting('shop.tenant', true)")
 
 
+def session_state_from_a_callback(task, block=transaction.atomic):
+    with block():
+        transaction.on_commit(lambda: select("SELECT set_config('shop.tenant', 'a', false)"))
+    task.sleep(1)
+    return task.step("after", select, "SELECT current_setting('shop.tenant', true)")
+
+
 def open_cursor(task):
     task.step("count", letters().count)
     for row in letters().order_by("id").iterator(chunk_size=1):
@@ -118,6 +128,8 @@ def open_cursor(task):
         (session_state, True, 1, False),
         (session_state_from_raw, None, 2, True),
         (session_state_from_a_receiver, None, 2, True),
+        (session_state_from_a_callback, None, 2, True),
+        (partial(session_state_from_a_callback, block=nullcontext), None, 2, True),
         (open_cursor, None, 2, True),
     ],
 )

@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 _ORM: Final = frozenset({"django.db.models.sql.compiler", "django.db.transaction"})
 """The modules that run the SQL that Django itself writes, which that of ``raw()`` or a receiver is not."""
+_CALLBACK_RUNNERS: Final = frozenset(
+    {"BaseDatabaseWrapper.on_commit", "BaseDatabaseWrapper.run_and_clear_commit_hooks"}
+)
+"""The methods through which ``django.db.transaction`` calls the application's ``on_commit`` callbacks."""
 
 _current: Final[ContextVar[HeldConnections | None]] = ContextVar("flowfabric_connections", default=None)
 
@@ -78,9 +82,18 @@ class HeldConnections:
         """Note a statement on one of Django's connections."""
         if not (self._has_session_state or self._is_inside_step()):
             self._cursors.add(cursor)  # The ORM drops it at once, except for `iterator()`.
-            modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
-            is_orm = not _ORM.isdisjoint(modules)
-            self._has_session_state = not (is_orm and (connection.autocommit or connection.in_atomic_block))
+            is_managed = connection.autocommit or connection.in_atomic_block
+            self._has_session_state = not (is_managed and _is_called_by_orm())
+
+
+def _is_called_by_orm() -> bool:
+    """Return whether Django, and not the application, wrote the statement that is being executed."""
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
+            return False
+        if frame.f_globals.get("__name__") in _ORM:
+            return True
+    return False
 
 
 @cache
