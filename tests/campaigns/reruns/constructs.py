@@ -247,7 +247,7 @@ NODES = {
         try:
             return await A(at + 'a.')
         finally:
-            await step(at + 'z.')""",
+            await step(at + 'finally.')""",
 }
 
 PLAIN_LEAVES = {

@@ -49,9 +49,9 @@ class SagaTrial(Trial):
 
     def has_failed_in_cleanup(self, view):
         """Return whether the outage struck a cancelled run's ``finally`` step, which fails the rollback."""
-        may_have = self.cancelling is not None and "# step in finally" in self.program.source
         return (
-            may_have
+            self.cancelling is not None
+            and (self.outage_at or "").endswith("finally.")
             and "could not run 'work' (1 sub" in view.failure_reason
             and "Outage" in view.failure_reason
         )

@@ -79,7 +79,7 @@ class Trial:
         """The values that were seen and built on."""
         self.values = {}
         """The latest value of each call."""
-        self.before_outage = None
+        self.before_outage = self.outage_at = None
         self.returned = set()
         """The steps whose results the handler has had."""
         self.begun = self.moves = self.runs = self.deployments = 0
@@ -439,7 +439,7 @@ class HandlerRun:
         if (fails or self.is_disturbed(number, "retry")) and f"{at}#{number}" in self.trial.effects:
             self.trial.effects[f"{at}#{number}"] = "raised"
         if self.is_disturbed(number, "retry"):
-            self.trial.before_outage = dict(self.trial.binding)
+            self.trial.before_outage, self.trial.outage_at = dict(self.trial.binding), at
             raise Outage
         if fails == "plain":
             raise ValueError(at, number)
