@@ -6,6 +6,8 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.contracts import TENANT_TAG
+from flowfabric.core.work import Envelope
+from flowfabric.engine.operations.submissions import reserve_key
 from flowfabric.stores.memory import MemoryStore
 from tests.campaigns.interleavings.overtaking import Gate
 from tests.kit.harness import Bed
@@ -13,6 +15,7 @@ from tests.kit.harness import Bed
 TENANTS = {
     "none": {},
     "inherited acme": {"tags": {TENANT_TAG: "acme"}, "uncompared_tags": (TENANT_TAG,)},
+    "inherited globex": {"tags": {TENANT_TAG: "globex"}, "uncompared_tags": (TENANT_TAG,)},
     "named acme": {"tags": {TENANT_TAG: "acme"}},
     "named globex": {"tags": {TENANT_TAG: "globex"}},
 }
@@ -29,7 +32,7 @@ async def submit(bed, tenant, outcomes):
 @pytest.mark.central
 @pytest.mark.parametrize(("first", "second"), list(itertools.permutations(TENANTS, 2)))
 async def test_a_submission_that_names_its_tenant_shares_no_run_with_another_tenant(first, second):
-    is_repeat = {first, second} in ({"none", "inherited acme"}, {"named acme", "inherited acme"})
+    is_repeat = "named" not in first + second or first.split()[-1] == second.split()[-1]
     for call in itertools.count(1):
         gate, run_ids = Gate(MemoryStore()), []
         async with Bed(gate) as bed, Bed(gate.inner, clock=bed.clock) as other:
@@ -38,4 +41,21 @@ async def test_a_submission_that_names_its_tenant_shares_no_run_with_another_ten
             if gate.calls < call:
                 break
             assert (len(run_ids), len(set(run_ids))) == (1 + is_repeat, 1), call
+    assert call > 3
+
+
+@pytest.mark.central
+async def test_a_named_tenant_gets_no_run_that_a_third_submission_has_created_for_another():
+    for call in itertools.count(1):
+        gate, own, others = Gate(MemoryStore()), [], []
+        async with Bed(gate) as bed, Bed(gate.inner, clock=bed.clock) as other:
+            stalled = other.creation(idempotency_key="key", **TENANTS["inherited acme"])
+            await reserve_key(other.engine, stalled, Envelope(request_id="stalled"), ())
+            gate.calls, gate.before_call = 0, call
+            gate.rival = lambda: submit(other, "inherited globex", others)  # noqa: B023
+            await submit(bed, "named acme", own)
+            if gate.calls < call:
+                break
+            for run_id in own:
+                assert (await bed.execution(run_id)).tags[TENANT_TAG] == "acme", call
     assert call > 3

@@ -139,11 +139,13 @@ def create_execution(
             matches no declaration of its kind.
         BudgetNotFound, QuotaPolicyNotFound: the policy refers to a missing budget or quota policy.
         LaneClosed: the lane is draining or disabled.
+        IdempotencyConflict: another submission with the key has created the execution for another tenant.
         Contention: the idempotency key is no longer bound to this execution, or an execution with this id is
             being deleted.
     """
     work.require_namespace(args.namespace)
-    if find_existing(work, args.namespace, args.execution_id) is not None:
+    if (existing := find_existing(work, args.namespace, args.execution_id)) is not None:
+        _require_same_tenant(args, existing)
         if may_overlap and args.overlaps and args.lock is not None:
             raise NeedsOverlap(args)  # A repeated request completes its cancellations.
         keep_for_submitter(work, args, args.execution_id)
@@ -170,6 +172,19 @@ def create_execution(
         keep_for_submitter(work, args, args.execution_id)
     shown = under_lane(execution, lane)
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def _require_same_tenant(args: CreateExecutionArgs, execution: Execution) -> None:
+    """Raise ``IdempotencyConflict`` if a submission names another tenant than its key's execution has.
+
+    A replay may have changed the tenant, and the key's reservation then decides alone.
+    """
+    has_key = args.idempotency_key == execution.idempotency_key and not execution.replay_count
+    named = None if args.inherits_tenant else tenant_of(args.tags)
+    if args.idempotency_key and has_key and named not in (None, tenant_of(execution.tags)):
+        raise errors.IdempotencyConflict(
+            idempotency_key=args.idempotency_key, execution_id=execution.execution_id
+        )
 
 
 def keep_for_submitter(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
@@ -471,15 +486,20 @@ def _repeats_for_same_tenant(work: Work, args: ReserveIdempotencyKeyArgs, bound:
     first = work.read(Execution, bound.execution_id)
     if (bound.tenant if first is None else tenant_of(first.tags)) != tenant_of(given.tags):
         return False
-    other = replace(given, uncompared_tags=tuple({*given.uncompared_tags} ^ {TENANT_TAG}))
+    other = with_naming_reversed(given)
     return _repeats(work, replace(args, submission=other, digest=request_digest(other)), bound)
+
+
+def with_naming_reversed(args: CreateExecutionArgs) -> CreateExecutionArgs:
+    """Return a submission as if it named its inherited tenant, or inherited its named one."""
+    return replace(args, uncompared_tags=tuple({*args.uncompared_tags} ^ {TENANT_TAG}))
 
 
 def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
     """Return the execution to which a key would still be bound, had a failover not lost the reservation.
 
     Raises:
-        IdempotencyConflict: it has another kind or input. The digest of its options is lost.
+        IdempotencyConflict: it has another kind, input or named tenant. The digest of its options is lost.
     """
     for execution in filter(None, work.read_all(Execution, args.keyed_ids)):
         has_key = (execution.namespace, execution.idempotency_key) == (args.namespace, args.idempotency_key)
@@ -489,6 +509,8 @@ def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
         if is_terminal(execution) and (execution.keyed_until or 0) <= work.now:
             continue
         given, payload = args.submission, work.read(Payload, execution.execution_id)
+        if given is not None:
+            _require_same_tenant(given, execution)
         is_merged = execution.overlap is not None and execution.overlap.submissions > 1
         is_replaced = is_merged or execution.input_revision or execution.restart_count
         if given is not None and payload is not None and not is_replaced:
