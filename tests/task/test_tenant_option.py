@@ -388,6 +388,9 @@ async def test_a_key_compares_tenants_only_if_a_submission_names_one(ff, submit_
         run = await submit_as(first, ff.submit, "leaf", "a", idempotency_key=str(key))
         again = await submit_as(second, ff.submit, "leaf", "a", idempotency_key=str(key))
         assert again.execution_id == run.execution_id if is_repeat else type(again) is IdempotencyConflict
+        flow = await submit_as(first, ff.submit_flow, flow_of(ff, "a"), idempotency_key=str(key))
+        again = await submit_as(second, ff.submit_flow, flow_of(ff, "a"), idempotency_key=str(key))
+        assert again.flow_id == flow.flow_id if is_repeat else type(again) is IdempotencyConflict
 
 
 async def test_the_runs_of_many_tenants_may_repeat_one_keyed_flow_or_schedule(ff, seen, submit_as, sim):

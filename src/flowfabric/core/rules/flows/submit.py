@@ -20,6 +20,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowResult,
 )
 from flowfabric.contracts.member_errors import name_member
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.payloads.call_digests import have_same_defaults
 from flowfabric.core.payloads.coded_payloads import coded_header
@@ -56,7 +57,7 @@ from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_o
 from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
 from flowfabric.core.rules.shared.debounce import queue_submissions
-from flowfabric.core.rules.submissions import as_given, create_execution, request_digest
+from flowfabric.core.rules.submissions import as_given, create_execution, request_digest, with_naming_reversed
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -127,27 +128,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     created = create_flow(work, opening)
     flow = get_flow(work, args.flow_id)
     if isinstance(created, FlowExists):
-        inputs = [
-            without_marks(submission.input_payload, submission.payload_encoding)
-            for submission in args.executions
-        ]
-        digests = [_input_digest(submission) for submission in args.executions]
-        if flow.submission_sha256 not in (
-            submission_digest(args, digests, "digests"),
-            # Also accept the digests that earlier releases stored. Those releases encoded payloads without
-            # type information such as class tags, and the first release hashed the inputs themselves instead
-            # of their digests.
-            submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
-            submission_digest(args, inputs),
-        ) and not (
-            flow.calls_sha256 == _calls_digest(work, args)
-            or flow.given_sha256 == _calls_digest(work, args, is_as_given=True)
-            or (
-                have_same_defaults(flow.default_checksums, _default_checksums(args))
-                and _calls_digest(work, args, is_as_given=True, is_reduced=True)
-                in (flow.given_sha256, flow.reduced_sha256)
-            )
-        ):
+        if not (_repeats(work, args, flow) or _repeats_for_same_tenants(work, args, flow)):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
     ids = tuple(submission.execution_id for submission in args.executions)
@@ -194,6 +175,41 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         flow.graph_revision += flow.edge_count
         work.edit(progress_of(work, flow)).is_inline = True
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
+
+
+def _repeats(work: Work, args: SubmitFlowArgs, flow: Flow) -> bool:
+    """Return whether a submission matches the one that has created the flow."""
+    inputs = [without_marks(member.input_payload, member.payload_encoding) for member in args.executions]
+    digests = [_input_digest(member) for member in args.executions]
+    if flow.submission_sha256 in (
+        submission_digest(args, digests, "digests"),
+        # Also accept the digests that earlier releases stored. Those releases encoded payloads without type
+        # information such as class tags, and the first release hashed the inputs instead of their digests.
+        submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
+        submission_digest(args, inputs),
+    ):
+        return True
+    return (
+        flow.calls_sha256 == _calls_digest(work, args)
+        or flow.given_sha256 == _calls_digest(work, args, is_as_given=True)
+        or (
+            have_same_defaults(flow.default_checksums, _default_checksums(args))
+            and _calls_digest(work, args, is_as_given=True, is_reduced=True)
+            in (flow.given_sha256, flow.reduced_sha256)
+        )
+    )
+
+
+def _repeats_for_same_tenants(work: Work, args: SubmitFlowArgs, flow: Flow) -> bool:
+    """Return whether a submission matches the first, except that only one of the two names their tenant."""
+    given = [tenant_of(member.tags) for member in args.executions]
+    if not any(given):
+        return False
+    stored = work.read_all(Execution, [member.execution_id for member in args.executions])
+    if given != [member and tenant_of(member.tags) for member in stored]:
+        return False
+    members = tuple(map(with_naming_reversed, args.executions))
+    return _repeats(work, msgspec.structs.replace(args, executions=members), flow)
 
 
 @rule(CheckFlowArgs, subject=no_subject, reads=lambda args: _read_keys(args.submission), query=True)
