@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
@@ -49,7 +49,7 @@ class Place(Enum):
     BEFORE_ROLLBACK = auto()
     """In this handler, which keeps its lease and records them."""
     ELSEWHERE = auto()
-    """In the rollback, unless the cancellation has skipped that."""
+    """In the rollback, unless the cancellation has skipped that, or in a replay."""
     UNDER_LEASE = auto()
     """In this handler as far as its lease admits them, because only the attempt or the lease has ended."""
 
@@ -58,7 +58,7 @@ class StoppedCleanup:
     """The clean-up calls of one handler that is unwinding."""
 
     _asking: asyncio.Task[Place] | None = None
-    _has_left_calls = False
+    _has_left_calls = _has_announced = False
     _running = 0
 
     def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None, *, has_steps: bool) -> None:
@@ -148,11 +148,11 @@ class StoppedCleanup:
 
     async def _place_for_step(self) -> Place:
         """Return where a clean-up step runs, and tell the store of one that will leave no record."""
-        if (place := await self._place()) is Place.HERE:
-            report = replace(self._leased.lease.stop_report(has_stopped=False), cleans_up=True)
-            with suppress(errors.FlowFabricError):
-                await self._leased.report(report)
-        return place
+        if await self._place() is Place.HERE and not self._has_announced:
+            self._has_announced = True
+            with engine_code():
+                self._asking = asyncio.create_task(_announce(self._leased), name="flowfabric clean-up")
+        return await self._place()
 
     async def _place(self) -> Place:
         """Return where the clean-up runs. The store is asked once for all of the handler's branches."""
@@ -169,6 +169,16 @@ class StoppedCleanup:
             with engine_code():
                 self._asking = asyncio.create_task(_ask(self._leased), name="flowfabric clean-up")
         return await asyncio.shield(self._asking)
+
+
+async def _announce(leased: LeasedEngine) -> Place:
+    """Tell the store that clean-up steps will run here, which it refuses if the run has been replayed."""
+    try:
+        await leased.report(replace(leased.lease.stop_report(has_stopped=False), cleans_up=True))
+    except errors.FlowFabricError as error:
+        if isinstance(error, errors.ExecutionNotActive):
+            return Place.ELSEWHERE
+    return Place.HERE
 
 
 async def _ask(leased: LeasedEngine) -> Place:

@@ -17,6 +17,7 @@ from flowfabric.contracts.leases import ReportStopArgs, ReportStopResult, StopRe
 from flowfabric.core.records import Execution, PendingRelease, key_for
 from flowfabric.core.records.locks import StoppingHandler
 from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.shared.fencing import not_active
 from flowfabric.core.rules.shared.locks import report_lock_stop
 from flowfabric.core.rules.shared.scheduled_runs import is_running, set_stopping
 from flowfabric.core.rules.shared.transitions import wake_schedule
@@ -41,6 +42,7 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
 
     Raises:
         ExecutionNotFound: the execution does not exist.
+        ExecutionNotActive: the handler wants to clean up, but the run goes on without it, as after a replay.
     """
     # A deleted execution counts: its record stays until its handler has stopped.
     execution = work.read(Execution, args.execution_id)
@@ -48,8 +50,8 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
     report_lock_stop(work, execution, args.fence.lease_id, has_stopped=args.has_stopped)
     _report_to_schedule(work, execution, args)
-    if args.cleans_up and is_terminal(execution) and execution.lease_epoch == args.fence.lease_epoch:
-        work.edit(execution).is_undone_elsewhere = True
+    if args.cleans_up:
+        _admit_cleanup(work, execution, args)
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:
@@ -73,6 +75,15 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
         release = work.edit(release)
         release.held_for, release.due_at = None, work.now
     return StopReported()
+
+
+def _admit_cleanup(work: Work, execution: Execution, args: ReportStopArgs) -> None:
+    """Mark an ended run's journal as undone, or refuse the clean-up if the journal is in use again."""
+    is_reopened = execution.lease is None and not is_terminal(execution)
+    if is_reopened or execution.lease_epoch != args.fence.lease_epoch:
+        raise not_active(execution)
+    if is_terminal(execution):
+        work.edit(execution).is_undone_elsewhere = True
 
 
 def _report_to_schedule(work: Work, execution: Execution, args: ReportStopArgs) -> None:

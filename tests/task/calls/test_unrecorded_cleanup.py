@@ -1,0 +1,87 @@
+"""Clean-up steps that run without a record: when they run, and when a replay may still keep the journal."""
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+
+from flowfabric import Depends, SyncTask, errors
+from flowfabric.contracts.leases import ReportStopArgs
+from flowfabric.task.base import runtime_of
+from flowfabric.task.leases.engine import LeasedEngine
+from tests.support.polling import block_until, until
+from tests.support.simulations import everywhere
+
+
+def until_cancelled(task):
+    block_until(lambda: runtime_of(task).journal.leased.lease.has_run_ended)
+
+
+class Seats:
+    """A dependency, in which the worker cannot find the clean-up block before it runs."""
+
+    def __init__(self, did):
+        self.did = did
+        self.is_holding, self.is_closing, self.may_close, self.is_closed = (
+            threading.Event() for _ in range(4)
+        )
+
+    @contextmanager
+    def held(self, task):
+        task.step("hold", self.did.append, "hold")
+        is_first = not self.is_holding.is_set()
+        try:
+            if is_first:
+                self.is_holding.set()
+                until_cancelled(task)
+            yield
+        finally:
+            self.is_closing.set()
+            try:
+                assert not is_first or self.may_close.wait(30)
+                task.step("free", self.did.append, "free")
+                task.step("tell", self.did.append, "tell")
+            finally:
+                self.is_closed.set()
+
+
+@pytest.fixture
+async def closing(ff, sim, did):
+    """A cancelled run whose thread is about to run its clean-up steps."""
+    seats = Seats(did)
+
+    @ff.handler
+    def job(task: SyncTask, service=Depends(lambda: seats)):
+        with service.held(task):
+            task.step("ship", did.append, "ship")
+
+    run = await ff.submit(job)
+    await until(seats.is_holding.is_set)
+    await run.cancel()
+    await until(seats.is_closing.is_set)
+    return run, seats
+
+
+@everywhere
+async def test_a_thread_does_not_clean_up_what_a_replay_has_taken_over(closing, did):
+    run, seats = closing
+    await run.replay(keep_journal=True)
+    seats.may_close.set()
+    assert (await run.wait()).public_state == "completed"
+    await until(seats.is_closed.is_set)
+    assert did == ["hold", "ship", "free", "tell"]
+
+
+async def test_the_store_is_told_once_of_all_clean_up_steps(closing, did, monkeypatch):
+    (run, seats), report, told = closing, LeasedEngine.report, []
+
+    def counting(self, command):
+        told.append(isinstance(command, ReportStopArgs) and command.cleans_up)
+        return report(self, command)
+
+    monkeypatch.setattr(LeasedEngine, "report", counting)
+    seats.may_close.set()
+    await until(seats.is_closed.is_set)
+    assert (did, sum(told)) == (["hold", "free", "tell"], 1)
+    with pytest.raises(errors.ReplayNotAllowed, match="undone"):
+        await run.replay(keep_journal=True)
