@@ -1,11 +1,12 @@
 """Clean-up steps that run without a record: when they run, and when a replay may still keep the journal."""
 
+import asyncio
 import threading
 from contextlib import contextmanager
 
 import pytest
 
-from flowfabric import Depends, SyncTask, errors
+from flowfabric import Depends, SyncTask, Task, errors
 from flowfabric.contracts.leases import ReportStopArgs
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.engine import LeasedEngine
@@ -85,3 +86,30 @@ async def test_the_store_is_told_once_of_all_clean_up_steps(closing, did, monkey
     assert (did, sum(told)) == (["hold", "free", "tell"], 1)
     with pytest.raises(errors.ReplayNotAllowed, match="undone"):
         await run.replay(keep_journal=True)
+
+
+@everywhere
+async def test_a_block_that_only_reports_usage_keeps_the_journal(ff, sim, did):
+    is_working = asyncio.Event()
+
+    async def work():
+        if not is_working.is_set():
+            is_working.set()
+            await asyncio.Event().wait()
+
+    @ff.handler(budgets=["tokens"])
+    async def job(task: Task):
+        await task.step("charge", did.append, "charge")
+        try:
+            await task.step("work", work)
+        finally:
+            await task.report_usage(tokens=1)
+
+    budget = await ff.create_budget("tokens", hard={"tokens": 10})
+    run = await ff.submit(job)
+    await is_working.wait()
+    await run.cancel()
+    await sim.advance(60)
+    assert (await budget.status()).usage == {"tokens": 1}
+    await run.replay(keep_journal=True)
+    assert ((await run.wait()).public_state, did) == ("completed", ["charge"])

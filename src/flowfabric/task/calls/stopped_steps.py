@@ -52,5 +52,7 @@ async def as_cleanup(
 
     # A re-run that has not caught up may be outside the blocks that an earlier run has entered.
     is_ready = is_plain and call.is_step and not options.shield and journal.compensations.is_caught_up
-    place = await journal.stopped_cleanup.place_of_step(call.branch, may_precede_rollback=is_ready)
+    place = await journal.stopped_cleanup.place_of_step(
+        call.branch, may_precede_rollback=is_ready, is_report=call.is_report
+    )
     return {Place.HERE: tries.without_record, Place.BEFORE_ROLLBACK: run_and_record}.get(place)

@@ -91,15 +91,20 @@ class StoppedCleanup:
             return False
         return self._has_steps or not is_minor
 
-    async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool) -> Place:
-        """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``."""
+    async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool, is_report: bool) -> Place:
+        """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``.
+
+        A report of usage undoes nothing, so the journal stays valid.
+        """
         lease, is_stopped = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
         if branch.is_in_step:
             is_here = any(one.is_unrecorded for one in current_tries()) or (
                 is_stopped and await self._place_for_step() is not Place.UNDER_LEASE
             )
             return Place.HERE if is_here else Place.UNDER_LEASE
-        place = await self._place_for_step() if is_stopped else Place.UNDER_LEASE
+        if not is_stopped:
+            return Place.UNDER_LEASE
+        place = await (self._place() if is_report else self._place_for_step())
         is_live = lease.cancellations and lease.phase is Phase.HELD and not self._has_left_calls
         if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not branch.has_lost:
             return place
