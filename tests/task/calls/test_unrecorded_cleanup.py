@@ -113,3 +113,87 @@ async def test_a_block_that_only_reports_usage_keeps_the_journal(ff, sim, did):
     assert (await budget.status()).usage == {"tokens": 1}
     await run.replay(keep_journal=True)
     assert ((await run.wait()).public_state, did) == ("completed", ["charge"])
+
+
+class Folder:
+    def __init__(self, task, did):
+        self.task, self.did = task, did
+
+    def __enter__(self):
+        pass
+
+    def __exit__(self, *_):
+        self.task.step("remove", self.did.append, "remove")
+
+    async def __aenter__(self):
+        pass
+
+    async def __aexit__(self, *_):
+        await self.task.step("remove", self.did.append, "remove")
+
+
+@pytest.mark.parametrize("block", ["finally", "with"])
+@pytest.mark.parametrize("style", ["async", "sync"])
+async def test_a_steps_block_runs_after_a_cancellation_in_the_last_step_before_it(ff, sim, did, style, block):
+    is_converting, may_end = threading.Event(), threading.Event()
+
+    def convert():
+        is_converting.set()
+        assert may_end.wait(30)
+        did.append("convert")
+
+    def work_in_thread(task):
+        if block == "with":
+            with Folder(task, did):
+                task.step(convert)
+        else:
+            try:
+                task.step(convert)
+            finally:
+                task.step("remove", did.append, "remove")
+        task.step("publish", did.append, "publish")
+
+    async def work(task):
+        if block == "with":
+            async with Folder(task, did):
+                await task.step("convert", asyncio.to_thread, convert)
+        else:
+            try:
+                await task.step("convert", asyncio.to_thread, convert)
+            finally:
+                await task.step("remove", did.append, "remove")
+        await task.step("publish", did.append, "publish")
+
+    def job_in_thread(task: SyncTask):
+        task.on_rollback("refund", did.append, "refund")
+        task.step("work", work_in_thread, task)
+
+    async def job(task: Task):
+        await task.on_rollback("refund", did.append, "refund")
+        await task.step("work", work, task)
+
+    run = await ff.submit(ff.handler(job if style == "async" else job_in_thread))
+    await until(is_converting.is_set)
+    await run.cancel()
+    may_end.set()
+    assert (await run.wait()).public_state == "cancelled"
+    assert (sorted(did[:2]), did[2:]) == (["convert", "remove"], ["refund"])
+
+
+async def test_a_shielded_steps_block_is_still_recorded(ff, sim, did):
+    async def work(task):
+        try:
+            await task.step("cancel", run.cancel)
+            await task.step("convert", asyncio.sleep, 0.05)
+        finally:
+            await task.step("remove", did.append, "remove")
+        await task.step("publish", did.append, "publish")
+
+    @ff.handler
+    async def job(task: Task):
+        await task.with_options(shield=True).step("work", work, task)
+        await task.step("ship", did.append, "ship")
+
+    run = await ff.submit(job, delay=1)
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["remove", "publish"])
+    assert "remove" in "".join(step.name for step in await run.steps())

@@ -43,6 +43,17 @@ def frames_of_thread(ident: int) -> Iterator[FrameType]:
     return own_frames(sys._current_frames().get(ident))  # noqa: SLF001 - it is documented
 
 
+def frames_of_caller(thread: int | None) -> Iterator[FrameType]:
+    """Yield the ``own_frames`` of the code that makes the current call, up to the step that encloses it.
+
+    ``thread`` is the id of that code's thread, or None if it runs in the event loop.
+    """
+    for frame in own_frames(sys._getframe()) if thread is None else frames_of_thread(thread):  # noqa: SLF001 - it is documented
+        yield frame
+        if frame.f_back is None or _is_own(frame.f_back):
+            return
+
+
 def frames_of_task(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     """Yield the frames of the coroutines that a blocked asyncio task awaits, except FlowFabric's own."""
     return (frame for frame in frames_of(task) if not _is_own(frame))

@@ -27,7 +27,7 @@ from flowfabric.handlers.error_conditions import TIMEOUT
 from flowfabric.reruns.branches import Member, current_tries
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
+from flowfabric.reruns.lifetimes.blocks import frames_of_caller, is_in_block, is_unwinding, own_frames
 from flowfabric.task.journal.cleanup_warnings import IN_RACE_OR_STEP, MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import CLEANUP_POLL_S, Phase, Stop
@@ -98,8 +98,10 @@ class StoppedCleanup:
         """
         lease, is_stopped = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
         if branch.is_in_step:
+            # A block is entered without an exception if the step before it was still recorded.
+            is_cleanup = is_stopped or is_in_block(frames_of_caller(branch.calling_thread))
             is_here = any(one.is_unrecorded for one in current_tries()) or (
-                is_stopped and await self._place_for_step() is not Place.UNDER_LEASE
+                is_cleanup and await self._place_for_step() is not Place.UNDER_LEASE
             )
             return Place.HERE if is_here else Place.UNDER_LEASE
         if not is_stopped:
