@@ -44,7 +44,12 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
     """
     original = await require_execution(engine, args.execution_id, envelope.namespace)
     journal = await _journal_in_order(engine, original)
-    entries = _entries_before(args.step, journal, original)
+    try:
+        entries = _entries_before(args.step, journal, original)
+    except errors.InvalidInput:
+        # The step is also missing if the execution has been removed meanwhile.
+        await require_execution(engine, args.execution_id, envelope.namespace)
+        raise
     keeps_state_change = _keeps_state_change(original, journal, entries)
     refuse_undone(original, entries, args.step)
     # Waitpoints belong to the original execution. Copy the journal entry of a waitpoint only if the signal
