@@ -3,8 +3,8 @@
 
 PYTHON ?= python3
 # For two cores: the third process works while a test waits for a server, a lease or a failover.
-# The tests of `make test` seldom wait, so a third process would only collect them once more.
-JOBS ?= $(if $(filter test,$@),2,3)
+# The tests of `make test` and of the browser seldom wait, so a third process would only compete with them.
+JOBS ?= $(if $(filter test test-browser check,$@),2,3)
 ARGS ?=
 UPGRADE ?=
 REDIS ?= redis-server
@@ -49,7 +49,7 @@ test-alerts: ## test the alert rules in deploy/ with Prometheus's promtool (on t
 	@promtool test rules tests/project/alerts.yaml
 
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
-	@$(PY) -m pytest tests/system/browser $(ARGS)
+	@$(PYTEST) tests/system/browser $(ARGS)
 
 test-rest: $(READY) ## run the tests that make test leaves out: servers, subprocesses, slow tests and further cases
 	@$(PYTEST) --part rest $(ARGS)
@@ -85,8 +85,8 @@ compat: $(READY) ## check the last release's programs and workers, and all relea
 check: $(READY) ## format and lint of all code, types and imports of the source, and its lines by folder
 	@$(PY) -m ruff format --check $(CODE)
 	@$(PY) -m ruff check $(CODE)
-	@$(PY) -m mypy src
-	@$(PY) -m mypy src --platform win32 --cache-dir .mypy_cache/win32
+	@$(PY) -m mypy src -n $(JOBS)
+	@$(PY) -m mypy src -n $(JOBS) --platform win32 --cache-dir .mypy_cache/win32
 	@.venv/bin/lint-imports --no-cache
 	@find src/flowfabric -name '*.py' -o -name '*.lua' -o -name '*.sql' | xargs awk '{ split(FILENAME, part, "/"); \
 		lines[part[4] ? part[3] : "top level"]++ } \
