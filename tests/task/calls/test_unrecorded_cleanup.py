@@ -5,9 +5,10 @@ import threading
 from contextlib import contextmanager
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric import Depends, SyncTask, Task, errors
-from flowfabric.contracts.leases import ReportStopArgs
+from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.engine import LeasedEngine
 from tests.support.polling import block_until, until
@@ -132,6 +133,23 @@ class Folder:
         await self.task.step("remove", self.did.append, "remove")
 
 
+@pytest.fixture(params=[False, True], ids=["no renewal", "late renewal"])
+def renewal(request, monkeypatch):
+    """Have the store refuse a renewal just when the handler asks where its clean-up runs."""
+    report = LeasedEngine.report
+
+    async def after_renewal(self, command):
+        if isinstance(command, RenewLeaseArgs) and not self.lease.cancellations:
+            with pytest.raises(errors.StateRefusal) as refused:
+                await report(self, replace(command, is_cleaning_up=False))
+            self.lease.refuse_renewal(refused.value)
+        return await report(self, command)
+
+    if request.param:
+        monkeypatch.setattr(LeasedEngine, "report", after_renewal)
+
+
+@pytest.mark.usefixtures("renewal")
 @pytest.mark.parametrize("block", ["finally", "with"])
 @pytest.mark.parametrize("style", ["async", "sync"])
 async def test_a_steps_block_runs_after_a_cancellation_in_the_last_step_before_it(ff, sim, did, style, block):

@@ -35,6 +35,10 @@ async def as_cleanup(
     """
     journal, tries = runtime.journal, Tries(runtime, call, journal_key, options, invoke)
 
+    async def run_here(function: partial[Any]) -> Any:
+        with journal.stopped_cleanup.deferring_stop(call.branch):
+            return await tries.without_record(function)
+
     async def run_and_record(function: partial[Any]) -> Any:
         with journal.stopped_cleanup.before_rollback():
             value, returns = await tries.without_record(function), return_type(function)
@@ -52,7 +56,8 @@ async def as_cleanup(
 
     # A re-run that has not caught up may be outside the blocks that an earlier run has entered.
     is_ready = is_plain and call.is_step and not options.shield and journal.compensations.is_caught_up
-    place = await journal.stopped_cleanup.place_of_step(
-        call.branch, may_precede_rollback=is_ready, is_report=call.is_report
-    )
-    return {Place.HERE: tries.without_record, Place.BEFORE_ROLLBACK: run_and_record}.get(place)
+    with journal.stopped_cleanup.deferring_stop(call.branch):
+        place = await journal.stopped_cleanup.place_of_step(
+            call.branch, may_precede_rollback=is_ready, is_report=call.is_report
+        )
+    return {Place.HERE: run_here, Place.BEFORE_ROLLBACK: run_and_record}.get(place)

@@ -101,7 +101,7 @@ class StoppedCleanup:
             # A block is entered without an exception if the step before it was still recorded.
             is_cleanup = is_stopped or is_in_block(frames_of_caller(branch.calling_thread))
             is_here = any(one.is_unrecorded for one in current_tries()) or (
-                is_cleanup and await self._place_for_step() is not Place.UNDER_LEASE
+                is_cleanup and await self._place_inside_step(branch) is not Place.UNDER_LEASE
             )
             return Place.HERE if is_here else Place.UNDER_LEASE
         if not is_stopped:
@@ -111,6 +111,16 @@ class StoppedCleanup:
         if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not branch.has_lost:
             return place
         return place if place is Place.HERE else Place.UNDER_LEASE
+
+    @contextmanager
+    def deferring_stop(self, branch: Branch) -> Generator[None]:
+        """Keep a refused renewal from cancelling a clean-up step inside a step, which nobody would repeat."""
+        lease, is_inner = self._leased.lease, branch.is_in_step
+        lease.inner_cleanups += is_inner
+        try:
+            yield
+        finally:
+            lease.inner_cleanups -= is_inner
 
     @contextmanager
     def before_rollback(self) -> Generator[None]:
@@ -152,6 +162,15 @@ class StoppedCleanup:
             raise LeaseLostInterrupt("the run was cancelled or has expired before this call was made")
         if place is Place.HERE and is_cleanup and not call.is_optional and branch.framework is None:
             warn_of_cleanup(MAY_BE_SKIPPED, self._handler, call.name)
+
+    async def _place_inside_step(self, branch: Branch) -> Place:
+        """Like ``_place_for_step``, but a thread ignores a cancellation, as it does while its step runs."""
+        while True:
+            try:
+                return await self._place_for_step()
+            except asyncio.CancelledError:
+                if branch.calling_thread is None or self._asking is None or self._asking.cancelled():
+                    raise
 
     async def _place_for_step(self) -> Place:
         """Return where a clean-up step runs, and tell the store of one that will leave no record."""

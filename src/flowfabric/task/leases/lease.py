@@ -214,6 +214,7 @@ class Lease:
         has_seen_cleanup: whether it has made a call in a clean-up block that a rollback has to repeat.
         has_run_blocks: whether it has run a clean-up step after its stop, and no call was refused.
         cleanup_until: the monotonic time until which its steps keep the lease after that stop.
+        inner_cleanups: the number of running clean-up steps inside other steps, which began after that stop.
         is_in_cleanup_step: a function that tells whether a step of a clean-up block is running, if the
             handler is known to have such steps.
     """
@@ -236,6 +237,7 @@ class Lease:
     left_steps: LeftSteps | None = None
     has_registered = has_cleanup_calls = has_seen_cleanup = has_run_blocks = False
     cleanup_until = 0.0
+    inner_cleanups = 0
     is_in_cleanup_step: Callable[[], bool] | None = None
     release: PendingRelease | None = None
     _cancelled_calls = 0
@@ -416,7 +418,7 @@ class Lease:
         if self.phase is Phase.SUSPENDED and self.task is not None:
             # The renewal may have been on its way when the lease was released, so the cleanup has just begun.
             self.task.get_loop().call_later(UNWIND_S, self._stop_unwinding, reason, context=Context())
-        elif "awaits_rollback" in refusal.details and self.is_in_cleanup_step is not None:
+        elif "awaits_rollback" in refusal.details and (self.is_in_cleanup_step or self.inner_cleanups):
             self.note_stop(reason)
             self.keep_for_cleanup()
             self._stop_after_cleanup_step(reason)
@@ -428,11 +430,11 @@ class Lease:
         self.cleanup_until = self.cleanup_until or time.monotonic() + CLEANUP_S
 
     def _stop_after_cleanup_step(self, reason: Stop) -> None:
-        """Let a running clean-up step finish, or the rollback would repeat it."""
+        """Let a running clean-up step finish, or the rollback would repeat it, or skip one inside a step."""
         if self.task is None:
             return
         has_time = time.monotonic() < self.cleanup_until and self.phase in _OPEN
-        if has_time and self.is_in_cleanup_step is not None and self.is_in_cleanup_step():
+        if has_time and (self.inner_cleanups or (self.is_in_cleanup_step and self.is_in_cleanup_step())):
             loop = self.task.get_loop()
             loop.call_later(CLEANUP_POLL_S, self._stop_after_cleanup_step, reason, context=Context())
         else:
