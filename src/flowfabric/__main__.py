@@ -1,7 +1,5 @@
 """The entry point of ``python -m flowfabric``, which is equivalent to the ``flowfabric`` command."""
 
-from __future__ import annotations
-
 import sys
 
 from flowfabric.cli import main

@@ -1,5 +1,13 @@
-"""Types that exist only for type checkers, in ``_typing.pyi``.
+"""Stand-ins for the types in ``_typing.pyi``, so that every annotation can be evaluated at run time."""
 
-This empty module gives them a place in the import layers. Without it, their imports would count as imports of
-the whole package.
-"""
+from typing import Any
+
+type Arguments = Any
+type AsyncHandler[**P, R] = Any
+type Gathered[*Results] = Any
+type Input[In] = Any
+type NeedsNoInput[R] = Any
+type RegisteredHandler[**P, R, Returned] = Any
+type TakesInput[In, R] = Any
+type TakesTaskAndInput[In, R] = Any
+type ThreadRunner = Any

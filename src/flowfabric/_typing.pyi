@@ -1,4 +1,4 @@
-"""Types that exist only for type checkers. Import them under ``TYPE_CHECKING``.
+"""Types that only type checkers understand. ``_typing.py`` has a stand-in for each.
 
 Each method that takes a handler and its input has the same overloads, in this order:
 

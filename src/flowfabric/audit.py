@@ -10,17 +10,17 @@ violation is checked again. It is reported only if the record has not changed in
 violation.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import suppress
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.core import invariants as checks
+from flowfabric.core.events import Event
 from flowfabric.core.indexes import TURNS, WAITPOINTS, IndexRow, index_rows
 from flowfabric.core.inline_graphs import derive
 from flowfabric.core.invariants import ExecutionRecords, Finding, FlowRecords, Violation, latest_life
@@ -74,14 +74,9 @@ from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, AnyOwner, with_sh
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.stores import scan
+from flowfabric.stores.base import Store
 from flowfabric.stores.log import PackedLog
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-
-    from flowfabric.core.events import Event
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.interface import AnyEngine
 
 T = TypeVar("T")
 

@@ -27,13 +27,9 @@ name in snake case, unless the class definition passes ``code=``.
 No class belongs to more than one of these nine families, because callers handle each family differently.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
+from typing import Any, ClassVar, Final, Literal
 
 _BY_CODE: dict[str, type[FlowFabricError]] = {}
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")

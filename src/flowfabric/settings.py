@@ -7,12 +7,11 @@ serve every process of a deployment: each process reads the settings that apply 
 processes, and rejects unknown keys.
 """
 
-from __future__ import annotations
-
 import os
 import re
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from typing import Any, Final
+lazy from pathlib import Path
 
 import msgspec
 
@@ -21,10 +20,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.util import constants
 from flowfabric.util.control_characters import refuse_control_characters
 from flowfabric.util.spelling import similar_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, MutableMapping
-    from pathlib import Path
+lazy from flowfabric.util.textfiles import read_toml
 
 DEFAULT_URL: Final = constants.DEFAULT_URL
 PORT_MAX: Final = 65_535
@@ -803,8 +799,6 @@ def read_file(path: Path | None) -> dict[str, str]:
     """
     if path is None:
         return {}
-    from flowfabric.util.textfiles import read_toml  # noqa: PLC0415 - few programs use a settings file
-
     file = read_toml(path)
     known = {setting.name for setting in EVERYTHING}
     unknown = sorted(file.keys() - known)

@@ -11,46 +11,39 @@ with FlowFabric("sqlite:///work.db") as ff:
 The engine runs on an event loop in a thread of its own. Any number of threads may use one app.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from datetime import timedelta
+from datetime import datetime, timedelta
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, Unpack, overload
+from uuid import UUID
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
+from flowfabric.client.approvals import OpenApproval
+from flowfabric.client.cron import Cron, Every
+from flowfabric.client.declarations import Declaration
+from flowfabric.client.kinds import KindList
 from flowfabric.client.registry import HandlerRegistry
+from flowfabric.client.submissions import SubmitOptions
 from flowfabric.client.sync.app_loop import AppLoop
 from flowfabric.client.sync.engine import Engine, Feed
 from flowfabric.client.sync.portal import NOT_STARTED, Each, blocking, blocking_twin
 from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.client.sync.schedules import Schedule
-from flowfabric.client.transactions import SyncTransaction
+from flowfabric.client.transactions import PlainConnection, SyncTransaction
+from flowfabric.contracts.events import AnyEvent, Family
 from flowfabric.errors import FlowFabricError, UnusableConnection
 from flowfabric.frameworks.django import create_task_backends
+from flowfabric.handlers import Handler, Target
 from flowfabric.util.arguments import require_one_input
 from flowfabric.util.stop_signals import StopSignals
+from flowfabric.worker import Worker
 from flowfabric.worker.shutdown import SIGNALS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from datetime import datetime
-    from types import FrameType
-    from uuid import UUID
-
-    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
-    from flowfabric.client.approvals import OpenApproval
-    from flowfabric.client.cron import Cron, Every
-    from flowfabric.client.declarations import Declaration
-    from flowfabric.client.kinds import KindList
-    from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.client.transactions import PlainConnection
-    from flowfabric.contracts.events import AnyEvent, Family
-    from flowfabric.engine.operations.events import Feed as AsyncFeed
-    from flowfabric.engine.operations.events import FeedOptions
-    from flowfabric.handlers import Handler, Target
-    from flowfabric.worker import Worker
+lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
+lazy from flowfabric.engine.operations.events import Feed as AsyncFeed
+lazy from flowfabric.engine.operations.events import FeedOptions
 
 __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Runs", "Schedule"]
 

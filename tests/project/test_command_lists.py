@@ -15,7 +15,6 @@ from flowfabric.contracts import CreateExecutionArgs, LeaseFence
 from flowfabric.core.registry import RULES, result_type_of
 from flowfabric.engine import codecs, event_loop, new_work, transactions
 from flowfabric.engine.long_polls import LONG_POLLS
-from flowfabric.engine.operations import catalog  # noqa: F401 - importing it registers every command
 from flowfabric.engine.operations.registry import OPERATIONS
 from flowfabric.server.permissions import OPERATION_ROLES, Role
 from flowfabric.server.request import SUBMITTER_READS

@@ -1,12 +1,8 @@
 """Each sync class has the methods of its async twin, with the same parameters."""
 
-import functools
-import importlib
 import inspect
-import re
 from inspect import Parameter
-from pathlib import Path
-from typing import get_type_hints
+from typing import Unpack, get_args, get_origin, get_type_hints
 
 import pytest
 
@@ -15,7 +11,6 @@ from flowfabric import SyncTask, Task, sync
 from flowfabric.client import budgets, bulk, flows, runs, schedules
 from flowfabric.client.sync import runs as sync_runs
 from flowfabric.client.sync import schedules as sync_schedules
-from flowfabric.task import options
 
 pytestmark = pytest.mark.slow
 
@@ -38,22 +33,9 @@ def public_methods(cls):
     return {name: method for name, method in inspect.getmembers(cls, inspect.isfunction) if name[0] != "_"}
 
 
-@functools.cache
-def typed_dict_named(name):
-    """Find a TypedDict in the source, since a signature's module may import it for type checkers only."""
-    root = Path(flowfabric.__file__).parent
-    definition = re.compile(rf"^class {name}\(.*total=False\)|^class {name}\(TypedDict", re.MULTILINE)
-    [path] = [path for path in root.rglob("*.py") if definition.search(path.read_text(encoding="utf-8"))]
-    module = ".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__")
-    return getattr(importlib.import_module(module), name)
-
-
 def unpacked_dict(parameter):
     """Return the TypedDict of a ``**options: Unpack[...]`` parameter, or None."""
-    match = re.search(r"Unpack\[(\w+)\]", str(parameter.annotation))
-    if parameter.kind is not Parameter.VAR_KEYWORD or match is None:
-        return None
-    return typed_dict_named(match[1])
+    return get_args(parameter.annotation)[0] if get_origin(parameter.annotation) is Unpack else None
 
 
 def parameters_of(function):
@@ -100,7 +82,7 @@ def test_the_keyword_arguments_of_a_sync_task_have_the_types_of_the_async_ones(n
     sync_method = getattr(SyncTask, name)
     typed_dict = unpacked_dict(inspect.signature(sync_method).parameters["options"])
     types = get_type_hints(typed_dict)
-    async_types = get_type_hints(getattr(Task, name), localns=vars(options))
+    async_types = get_type_hints(getattr(Task, name))
     assert types == {key: async_types[key] for key in types}
 
 

@@ -6,21 +6,23 @@ the exit code. Results go to standard output and everything else to standard err
 piped.
 """
 
-from __future__ import annotations
-
 import gc
+from argparse import Namespace
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from flowfabric.cli.exits import run_guarded
 from flowfabric.cli.parser import parse_arguments
 from flowfabric.cli.project import Project, applied_project
 from flowfabric.cli.reference import render_cli_reference
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Iterator, Sequence
+lazy from flowfabric.cli.hash_seed import HashSeedAdoption
+lazy from flowfabric.cli.ignored_options import check_ignored_options
+lazy from flowfabric.cli.run_keys import run_with_key
+lazy from flowfabric.cli.session import run
+lazy from flowfabric.cli.settings import applied_settings
+lazy from flowfabric.cli.task_ids import resolve_task_ids
+lazy from flowfabric.cli.values import TaskId
 
 __all__ = ["main", "render_cli_reference"]
 
@@ -43,13 +45,11 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
 
     def run_verb() -> int:
         with loading():
-            from flowfabric.cli.settings import applied_settings
-        with applied_project(arguments, project), applied_settings(arguments):
+            settings = applied_settings(arguments)
+        with applied_project(arguments, project), settings:
             with loading():
                 # A restart repeats all imports, so this comes before those of the engine and the worker.
                 if arguments.verb in ("worker", "debug") and arguments.owns_process:
-                    from flowfabric.cli.hash_seed import HashSeedAdoption
-
                     arguments.seed_adoption = HashSeedAdoption(arguments.verb, arguments.settings.file)
                     is_debug = arguments.verb == "debug"  # It creates no store, so it offers no seed.
                     if project is None and not (is_debug and arguments.recording):
@@ -58,18 +58,11 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
                             arguments.namespace,
                             is_default=is_debug or not arguments.settings.value("url"),
                         )
-                from flowfabric.cli.ignored_options import check_ignored_options
-                from flowfabric.cli.session import run
-
                 verb = getattr(import_module(module), name)
             check_ignored_options(arguments)
             if _has_task_id(arguments):
-                from flowfabric.cli.task_ids import resolve_task_ids
-
                 run(resolve_task_ids(arguments))
             if "key_choice" in arguments and arguments.key is not None:
-                from flowfabric.cli.run_keys import run_with_key
-
                 setattr(arguments, arguments.key_replaces, run(run_with_key(arguments, arguments.key_choice)))
             code = verb(arguments)
             return code if isinstance(code, int) else int(run(code))
@@ -78,8 +71,6 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
 
 
 def _has_task_id(arguments: Namespace) -> bool:
-    from flowfabric.cli.values import TaskId
-
     given = (*vars(arguments).values(), *getattr(arguments, "execution_ids", ()))
     return any(isinstance(value, TaskId) for value in given)
 

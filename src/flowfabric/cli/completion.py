@@ -1,21 +1,20 @@
 """The command that prints a shell's completion script."""
 
-from __future__ import annotations
-
 import argparse
 
+lazy import shtab
+
 from flowfabric.cli.base_parser import ActionParser
-from flowfabric.cli.exits import needing_extra
+from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_result
 from flowfabric.cli.parser import build_parser
 from flowfabric.cli.reference import verb_parsers
+from flowfabric.util.extras import require_extra
 
 
 def print_script(arguments: argparse.Namespace) -> int:
     """Run ``flowfabric completion``."""
-    with needing_extra("completion"):
-        import shtab
-
+    require_extra("completion", UsageError, "shtab")
     parser = argparse.ArgumentParser(prog=(whole := build_parser()).prog, add_help=False)
     _copy_arguments(whole, parser, shtab.FILE)
     script = shtab.complete(parser, arguments.shell)

@@ -1,7 +1,5 @@
 """Asking before a subcommand changes many executions, or deletes any."""
 
-from __future__ import annotations
-
 import sys
 
 from flowfabric.cli.output import print_note

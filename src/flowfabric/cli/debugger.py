@@ -1,7 +1,5 @@
 """Python's debugger on the frames of a handler that a dry run has stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import inspect
@@ -13,16 +11,14 @@ from contextlib import AsyncExitStack, ExitStack
 from contextvars import Context, copy_context
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from flowfabric.cli.output import print_note
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.frameworks.flask_contexts import branch_in_app_context, flask_app
 from flowfabric.worker.runs.dependencies import Providers
-
-if TYPE_CHECKING:
-    from flowfabric.app import FlowFabric
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.worker.debugging.following import Stop
+lazy from flowfabric.app import FlowFabric
+lazy from flowfabric.worker.debugging.following import Stop
 
 
 class StepCall(partial[Any]):

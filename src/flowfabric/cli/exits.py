@@ -4,16 +4,18 @@ Users see no traceback unless ``FF_DEBUG`` is set. Every error message gives the
 a remedy.
 """
 
-from __future__ import annotations
-
 import os
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from io import TextIOWrapper
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+lazy from flowfabric.cli.words import plain_details
+lazy from flowfabric.errors import FlowFabricError, InvalidInput, StoreError
+lazy from flowfabric.observability.logs import EscapedTracebacks
+lazy from flowfabric.util import platform
+lazy from flowfabric.util.escapes import escape_line
 
 OK: Final = 0
 REFUSED: Final = 1
@@ -42,23 +44,10 @@ class UsageError(Exception):
 @contextmanager
 def invalid_as_usage() -> Iterator[None]:
     """Convert an ``InvalidInput`` raised inside the block to a ``UsageError``."""
-    from flowfabric.errors import InvalidInput
-
     try:
         yield
     except InvalidInput as error:
         raise UsageError(str(error)) from error
-
-
-@contextmanager
-def needing_extra(extra: str) -> Iterator[None]:
-    """Convert a failed import inside the block to a ``UsageError`` that names the extra to install."""
-    try:
-        yield
-    except ModuleNotFoundError as missing:
-        from flowfabric.util.extras import install_advice
-
-        raise UsageError(f"{missing.name} is not installed. {install_advice(extra)}") from missing
 
 
 def run_guarded(run_verb: Callable[[], int]) -> int:
@@ -73,8 +62,6 @@ def run_guarded(run_verb: Callable[[], int]) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - top-level handler, which reports every error as a message
-        from flowfabric.util import platform
-
         if platform.is_closed_pipe(error):
             # The program that reads the output has closed the pipe. That is no error, so discard the rest.
             devnull = os.open(os.devnull, os.O_WRONLY)
@@ -82,8 +69,6 @@ def run_guarded(run_verb: Callable[[], int]) -> int:
             os.close(devnull)
             return OK
         if os.environ.get("FF_DEBUG"):
-            from flowfabric.observability.logs import EscapedTracebacks
-
             print(EscapedTracebacks().formatException(sys.exc_info()), file=sys.stderr)
         print_failure(error)
         return _codes_of(error)[1]
@@ -92,10 +77,6 @@ def run_guarded(run_verb: Callable[[], int]) -> int:
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
     """Print an error as one line on standard error, prefixed with ``subject`` if given."""
-    from flowfabric.cli.words import plain_details
-    from flowfabric.errors import FlowFabricError
-    from flowfabric.util.escapes import escape_line
-
     prefix = f"{subject}: " if subject else ""
     code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":
@@ -111,8 +92,6 @@ def _codes_of(error: Exception) -> tuple[str, int]:
     An exception that is not a FlowFabric error gets the error code ``usage``, ``timeout`` or
     ``internal_error``.
     """
-    from flowfabric.errors import FlowFabricError, StoreError
-
     if isinstance(error, UsageError):
         return "usage", USAGE
     error_code, exit_code = (

@@ -4,21 +4,17 @@ Timeouts in the event loop cannot end a handler that blocks the loop, a task tha
 a thread that the interpreter waits for. So a thread watches the deadline.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from flowfabric.cli.exits import TIMED_OUT
 from flowfabric.engine.event_loop import STOP_S
-
-if TYPE_CHECKING:
-    from flowfabric.worker.deadline import ShutdownDeadline
+lazy from flowfabric.worker.deadline import ShutdownDeadline
 
 POLL_S: Final = 0.25
 FLUSH_S: Final = 1.0

@@ -1,7 +1,5 @@
 """Examples for common tasks, which ``--help`` prints where a newcomer would look for them."""
 
-from __future__ import annotations
-
 import argparse
 import textwrap
 from typing import Final

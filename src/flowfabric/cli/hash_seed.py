@@ -13,15 +13,14 @@ it. If the operating system refuses the restart, the worker exits with 1. Betwee
 functions get five seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import secrets
 import sys
+from collections.abc import Coroutine
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
+from typing import Any, Final, Literal, NoReturn
 
 from flowfabric.cli.restart import (
     ProcessStart,
@@ -35,11 +34,8 @@ from flowfabric.errors import FlowFabricError
 from flowfabric.stores.urls import is_in_memory, is_server, store_exists, store_for
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from flowfabric.app import FlowFabric
+lazy from flowfabric.app import FlowFabric
+lazy from flowfabric.client.connect import open_engine, server_engine
 
 VARIABLE: Final = "PYTHONHASHSEED"
 EARLY_READ_S: Final = 2.0
@@ -133,8 +129,6 @@ class HashSeedAdoption:
 async def _existing_seed(url: str, namespace: str) -> int | None:
     """Return a store's seed if it has one, without creating or upgrading the store."""
     if is_server(url):
-        from flowfabric.client.connect import server_engine
-
         engine = server_engine(url, None, namespace=namespace)
         await engine.start()
         try:
@@ -155,8 +149,6 @@ async def _existing_seed(url: str, namespace: str) -> int | None:
 
 async def _seed_of(app: FlowFabric, offer: int | None) -> int | None:
     """Return the seed of an app's store, or warn and return None if its server does not provide one."""
-    from flowfabric.client.connect import open_engine
-
     token = app._token  # noqa: SLF001
     engine = await open_engine(
         app.url,

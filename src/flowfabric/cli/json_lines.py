@@ -4,22 +4,18 @@ The whole file is checked before its first line is used, so that a file with a s
 Its lines wait in a temporary file meanwhile: standard input cannot be read twice, and a file may change.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import IO, TYPE_CHECKING, Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.values import json_error, source_of
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.util.textfiles import read_lines
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 BATCH_LINES: Final = 500
 BATCH_BYTES: Final = 4 * 1024 * 1024

@@ -5,15 +5,15 @@ colours of the user's terminal. Line feeds are escaped too: each line of output 
 stored text cannot start a line of its own.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re
 import shutil
 import sys
+from argparse import Namespace
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -23,10 +23,8 @@ from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
 from flowfabric.util import platform
 from flowfabric.util.escapes import escape_json, escape_line
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+lazy from flowfabric.core.payloads.coded_payloads import describe
+lazy from flowfabric.core.payloads.payload_marks import without_marks
 
 GAP: Final = "  "
 COLUMN_WIDTH_MIN: Final = 8
@@ -199,12 +197,8 @@ def shown_payload(data: bytes | None, size: int | None = None) -> str:
     if data is None:
         return ""
     if data.startswith(b"\x00"):
-        from flowfabric.core.payloads.coded_payloads import describe
-
         data = (describe(data) or "").encode() or data
     if b"\t" in data and data.startswith((b"{", b"[", b'"')):
-        from flowfabric.core.payloads.payload_marks import without_marks
-
         data = without_marks(data, "json").rstrip(b" \t")
     try:
         text = printable(data.decode())

@@ -1,19 +1,18 @@
 """The command line inside a project that has its own app, as with ``manage.py flowfabric``."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from copy import copy
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from flowfabric.cli.exits import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
+lazy from flowfabric.cli.settings import applied_settings
+lazy from flowfabric.cli.verbs.worker import load_app
+lazy from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+lazy from flowfabric.core.records import ORDINARY_PERIOD
 
 _VALUES: Final = {
     ("submit", None): ("input", "many", "text"),
@@ -68,11 +67,6 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     if project is None or given.get("app") is not None:
         yield
         return
-    from flowfabric.cli.settings import applied_settings
-    from flowfabric.cli.verbs.worker import load_app
-    from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-    from flowfabric.core.records import ORDINARY_PERIOD
-
     with redirect_stdout(sys.stderr):
         name, more_lanes = project.find_app()
         app = load_app(name)

@@ -1,7 +1,5 @@
 """The command reference page, generated from the argument parser."""
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -5,29 +5,25 @@ when its pipe from the parent closes. The pipe also closes if the parent is kill
 is left running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
 import sys
 import threading
 import traceback
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from importlib.util import cache_from_source
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from types import ModuleType
+from typing import Final
 
 from flowfabric.cli import main
 from flowfabric.cli.exits import REFUSED
 from flowfabric.frameworks.django import load_django_project
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from types import ModuleType
 
 POLL_S: Final = 0.3
 DRAIN_S: Final = 2

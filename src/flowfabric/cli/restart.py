@@ -5,8 +5,6 @@ for a child instead. The new interpreter gets the original environment and worki
 application will repeat its changes to them.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

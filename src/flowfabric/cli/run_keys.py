@@ -4,12 +4,12 @@ A key can be used again after its window, so several retained runs may have it. 
 command says so, and a change is refused unless only one run can be meant.
 """
 
-from __future__ import annotations
-
+from argparse import Namespace
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
+from flowfabric.cli.base_parser import KeyChoice
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_note
 from flowfabric.cli.session import open_engine, pages
@@ -17,12 +17,7 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionSummariesArgs
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import state_word
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.cli.base_parser import KeyChoice
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 RUNS_NAMED: Final = 5
 

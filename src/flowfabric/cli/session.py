@@ -1,34 +1,31 @@
 """The event loop and the store connection of a subcommand."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import logging
 import os
+import signal
+from argparse import Namespace
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
+from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
+lazy import uvloop
 
 from flowfabric.cli.exits import INTERRUPTED, OK, UsageError, invalid_as_usage
 from flowfabric.cli.output import print_note, printable
 from flowfabric.client.connect import server_engine
+from flowfabric.contracts.base import Command
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.layers import Layer
 from flowfabric.stores.urls import is_server, missing_file, require_store, store_for, unless_own_password
 from flowfabric.util.stop_signals import handle_stop_signals
-
-if TYPE_CHECKING:
-    import signal
-    from argparse import Namespace
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
-
-    from flowfabric.app import FlowFabric
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.layers import Layer
-    from flowfabric.stores.passwords import PasswordFunction
+lazy from flowfabric.app import FlowFabric
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.stores.passwords import PasswordFunction
 
 log = logging.getLogger("flowfabric.cli")
 
@@ -45,17 +42,13 @@ def run(work: Coroutine[Any, Any, T], *, runs_handlers: bool = False) -> T:
     if chosen not in ("", "selector"):
         work.close()
         raise UsageError("FF_EVENT_LOOP names no known event loop. Set it to selector, or remove it.")
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop if chosen else _loop_factory()) as runner:
+    factory: Callable[[], asyncio.AbstractEventLoop] | None = None
+    if chosen:
+        factory = asyncio.SelectorEventLoop
+    elif find_spec("uvloop"):
+        factory = uvloop.new_event_loop
+    with asyncio.Runner(loop_factory=factory) as runner:
         return runner.run(work)
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:
-        # Do not run the subcommand inside this except block: its errors would be chained to the ImportError.
-        return None
-    return uvloop.new_event_loop
 
 
 def run_until_stopped(work: Coroutine[Any, Any, int | None], *, runs_handlers: bool = False) -> int:

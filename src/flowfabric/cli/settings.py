@@ -1,16 +1,17 @@
 """The settings of every command: a flag overrides a variable, which overrides the settings file."""
 
-from __future__ import annotations
-
 import logging
 import os
+from argparse import Namespace
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.settings import (
     EVERYTHING,
+    Setting,
     fill_environment,
     ignored_warnings,
     read_file,
@@ -22,12 +23,6 @@ from flowfabric.settings import (
 from flowfabric.util import constants
 from flowfabric.util.user_warnings import WarningLog, warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.settings import Setting
 
 log = logging.getLogger("flowfabric.cli")
 

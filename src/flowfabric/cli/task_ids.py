@@ -1,8 +1,7 @@
 """Finding the run of a Celery task whose id was given in the place of a run's id."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from argparse import Namespace
+from typing import Final
 
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_note
@@ -13,9 +12,6 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.states import state_word
 from flowfabric.core.payloads.celery_messages import ID_TAG, REPORT_PREFIX
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 _OF_ENDED_RUNS: Final = ("replay", "delete")
 

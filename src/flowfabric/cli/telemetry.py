@@ -1,28 +1,22 @@
 """Metrics and tracing for the servers and workers that the command line starts."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import invalid_as_usage, needing_extra
+lazy from prometheus_client import disable_created_metrics
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
-    from flowfabric.observability.exporter import Exposed
-    from flowfabric.observability.metrics import Metrics
-    from flowfabric.observability.tracing import Tracing
+from flowfabric.cli.exits import UsageError, invalid_as_usage
+from flowfabric.util.extras import require_extra
+lazy from flowfabric.engine.duties.table import Duty
+lazy from flowfabric.engine.engine import Engine
+lazy from flowfabric.observability.exporter import Exposed, exposed_at
+lazy from flowfabric.observability.metrics import Metrics
+lazy from flowfabric.observability.tracing import Tracing
 
 
 def make_metrics() -> Metrics:
     """Create the metrics. They include process metrics, because FlowFabric owns the whole process here."""
-    with needing_extra("metrics"):
-        from prometheus_client import disable_created_metrics
-
-        from flowfabric.observability.metrics import Metrics
+    require_extra("metrics", UsageError, "prometheus_client")
     disable_created_metrics()  # type: ignore[no-untyped-call]
     metrics = Metrics()
     metrics.observe_process()
@@ -31,10 +25,8 @@ def make_metrics() -> Metrics:
 
 def make_tracing() -> Tracing:
     """Create a tracer that exports to the endpoint set by the OpenTelemetry environment variables."""
-    with needing_extra("otel"):
-        from flowfabric.observability.tracing import Tracing
-
-        return Tracing.exporting()
+    require_extra("otel", UsageError, "opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
+    return Tracing.exporting()
 
 
 @contextmanager
@@ -53,8 +45,6 @@ def exposing(
     if metrics is None:
         yield None
         return
-    from flowfabric.observability.exporter import Exposed, exposed_at
-
     exposed = Exposed(metrics, engine, duties)
     with ExitStack() as stack:
         if listen is not None:

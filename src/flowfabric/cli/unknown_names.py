@@ -5,31 +5,24 @@ a command that names an unknown one goes ahead, and says so. A warning never mak
 may be allowed to send a change, but not to read the known names.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from flowfabric.cli.output import print_note
 from flowfabric.cli.session import pages
 from flowfabric.client.unknown_handlers import unknown_handler_warnings
+from flowfabric.contracts.budgets import BudgetStatus
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
-from flowfabric.contracts.spending import ListBudgetsArgs
+from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs
 from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.contracts.workers import ListWorkersArgs, WorkerInfo
 from flowfabric.errors import FlowFabricError
 from flowfabric.util.constants import DEFAULT_LANE
 from flowfabric.util.spelling import unknown_name_warnings
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from flowfabric.contracts.budgets import BudgetStatus
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.contracts.spending import BudgetSummary
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 
 def warn_of_unknown(names: Iterable[str], known: Collection[str], problem: str) -> None:

@@ -1,13 +1,24 @@
 """Parsers for argument values: durations, tags, ids, lists and JSON."""
 
-from __future__ import annotations
-
 import re
 import sys
 from argparse import ArgumentTypeError
 from typing import Any, Final
 
+lazy import msgspec
+
 from flowfabric.cli.exits import UsageError
+lazy from flowfabric.contracts.durations import parse_duration_ms
+lazy from flowfabric.contracts.filters import parse_since, parse_state
+lazy from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
+lazy from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
+lazy from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
+lazy from flowfabric.contracts.retention import Retention
+lazy from flowfabric.errors import InvalidInput
+lazy from flowfabric.util import platform
+lazy from flowfabric.util.json_members import repeated_member
+lazy from flowfabric.util.json_text import parse_exact, require_shallow
+lazy from flowfabric.util.textfiles import decode_text, read_bytes
 
 
 def filled(text: str) -> str:
@@ -27,8 +38,6 @@ def duration_ms(text: str) -> int:
     >>> duration_ms("1h30m"), duration_ms("250ms"), duration_ms("0.5s")
     (5400000, 250, 500)
     """
-    from flowfabric.contracts.durations import parse_duration_ms
-
     try:
         return parse_duration_ms(text)
     except ValueError as error:
@@ -44,8 +53,6 @@ def positive_duration_ms(text: str) -> int:
 
 def retention_period(text: str) -> int | str:
     """Parse a duration into milliseconds, or accept ``off``."""
-    from flowfabric.contracts.retention import Retention
-
     return Retention.OFF if text == "off" else duration_ms(text)
 
 
@@ -55,8 +62,6 @@ def overlap(text: str) -> Any:
     >>> overlap("batch:100:5s").size, overlap("debounce:10s").wait_ms
     (100, 10000)
     """
-    from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
-
     match text.split(":"):
         case ["queue" | "skip" | "cancel" as action]:
             return OverlapPolicy(action=OverlapAction(action))
@@ -74,9 +79,6 @@ def overlap(text: str) -> Any:
 
 def since(text: str) -> str:
     """Validate a ``--since`` or ``--until`` value: a duration, a date, or a time with a UTC offset."""
-    from flowfabric.contracts.filters import parse_since
-    from flowfabric.errors import InvalidInput
-
     try:
         parse_since(text, 0)
     except InvalidInput as error:
@@ -90,9 +92,6 @@ def state(text: str) -> str:
     >>> state("running")
     'active'
     """
-    from flowfabric.contracts.filters import parse_state
-    from flowfabric.errors import InvalidInput
-
     try:
         return str(parse_state(text))
     except InvalidInput as error:
@@ -105,8 +104,6 @@ def choice(text: str) -> tuple[str, Any]:
     >>> choice('Yes={"approved": true}')
     ('Yes', {'approved': True})
     """
-    from flowfabric.util.json_text import parse_exact
-
     label, equals, value = text.partition("=")
     if not equals:
         raise ArgumentTypeError(f"{text!r} is not a choice; use the form LABEL=JSON, such as Yes=true")
@@ -173,9 +170,6 @@ class TaskId(str):
 
 def execution_id(text: str) -> str:
     """Parse a full execution id, or a ``TaskId``."""
-    from flowfabric.contracts.ids import parse_any_execution_id
-    from flowfabric.errors import InvalidInput
-
     if re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32}", text):
         return TaskId(text)
     try:
@@ -189,9 +183,6 @@ def execution_id(text: str) -> str:
 
 def uuid(text: str) -> str:
     """Parse a UUID, such as a waitpoint id."""
-    from flowfabric.contracts.ids import parse_uuid
-    from flowfabric.errors import InvalidInput
-
     try:
         return parse_uuid(text)
     except InvalidInput as error:
@@ -211,8 +202,6 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
         InvalidInput: the JSON is too large.
         UsageError: the file is unreadable, the JSON is invalid, or an object has a duplicate key.
     """
-    from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
-
     limit = bytes_max or PAYLOAD_BYTES_MAX
     if text == "-" or text.startswith("@"):
         path = text.removeprefix("@")
@@ -224,8 +213,6 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
     if (fault := json_error(data)) is not None:
         line, problem = fault
         location = source and (f" ({source}, line {line})" if line else f" ({source})")
-        from flowfabric.util import platform
-
         advice = platform.JSON_ADVICE if line else "Rename or remove the duplicate."
         advice = "Flatten the value." if problem == _TOO_DEEP else advice
         raise UsageError(f"{label}{location} {problem}. {advice}")
@@ -234,8 +221,6 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
 
 def too_large(label: str, bytes_max: int) -> Exception:
     """Build the ``InvalidInput`` error for JSON that exceeds its size limit."""
-    from flowfabric.errors import InvalidInput
-
     rule = f"at most {bytes_max} bytes"
     message = f"{label} is too large: {rule}. Store the data elsewhere, and send a reference to it."
     return InvalidInput(message, field=label, rule=rule)
@@ -243,11 +228,6 @@ def too_large(label: str, bytes_max: int) -> Exception:
 
 def json_error(data: bytes) -> tuple[int, str] | None:
     """Return the line number (0 if unknown) and description of a JSON error, or None if ``data`` is valid."""
-    import msgspec
-
-    from flowfabric.util.json_members import repeated_member
-    from flowfabric.util.json_text import require_shallow
-
     try:
         require_shallow(data)
         name = repeated_member(data, msgspec.json.decode(data))
@@ -276,9 +256,6 @@ def _file_bytes(path: str, bytes_max: int) -> bytes:
     Raises:
         UsageError: the input is unreadable, or is not UTF-8 text.
     """
-    from flowfabric.errors import InvalidInput
-    from flowfabric.util.textfiles import decode_text, read_bytes
-
     size = bytes_max + 4  # A byte-order mark has three bytes.
     try:
         data = sys.stdin.buffer.read(size) if path == "-" else read_bytes(path, size)
@@ -290,8 +267,6 @@ def _file_bytes(path: str, bytes_max: int) -> bytes:
 
 def decoded_json(data: bytes | None, encoding: str | None) -> Any:
     """Decode a JSON payload for printing, with all its digits. Return None if it is absent or is not JSON."""
-    from flowfabric.util.json_text import parse_exact
-
     if data is None or encoding == "bytes":
         return None
     try:

@@ -1,14 +1,10 @@
 """Plain words for the engine's codes. Text for people uses them, and ``--json`` keeps the codes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Mapping
+from typing import Final
 
 from flowfabric.contracts.states import state_word
 from flowfabric.core.instants import shown_time
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
 
 _WORDS: Final = {
     "runnable": "waiting",

@@ -1,22 +1,16 @@
 """The public types of approvals: requests, answers and decisions."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-from flowfabric.contracts.questions import ListQuestionsArgs
+from flowfabric.contracts.questions import ListQuestionsArgs, QuestionInfo, QuestionsPage
 from flowfabric.core.instants import moment_of
 from flowfabric.util.json_text import parse_exact
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from flowfabric.contracts.questions import QuestionInfo, QuestionsPage
 
 
 class Approval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

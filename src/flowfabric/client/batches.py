@@ -4,20 +4,17 @@ A repeated call reuses the ids of the failed call. The engine then recognises th
 stored, even if the confirmation was lost, and creates only the missing executions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.executions import CreateExecutionArgs
+lazy from flowfabric.contracts.executions import CreateExecutionArgs
+lazy from flowfabric.core.rules.submissions import request_digest
 
 REMEMBERED_S: Final = 900.0
 """How long a failed ``submit_many`` call is remembered after its latest failure.
@@ -79,8 +76,6 @@ class FailedBatches:
 
 
 def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
-    from flowfabric.core.rules.submissions import request_digest  # noqa: PLC0415 - imports all rules
-
     try:
         return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
     except TypeError, ValueError, OverflowError:

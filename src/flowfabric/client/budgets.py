@@ -1,11 +1,9 @@
 """The client's handles to budgets and quota policies, and the commands that create them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
+from typing import TypeAlias, TypeVar, cast
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Sender, send
@@ -38,10 +36,8 @@ from flowfabric.contracts.quotas import (
     RemoveQuotaOverridesArgs,
 )
 from flowfabric.util.arguments import amounts, milliseconds, refusal, require
-
-if TYPE_CHECKING:
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.layers import EntryPoint
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.layers import EntryPoint
 
 Amounts: TypeAlias = Mapping[str, int]
 W = TypeVar("W", bound=StrEnum)

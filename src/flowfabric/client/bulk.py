@@ -1,12 +1,11 @@
 """Bulk operations on the runs that match a filter: iterating, counting, costs and bulk actions."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -23,12 +22,8 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.spending import SumCostsArgs
 from flowfabric.contracts.tenants import tags_to_match
 from flowfabric.util.arguments import milliseconds
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping
-
-    from flowfabric.client.runs import CommandExecutor, Run
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.client.runs import CommandExecutor, Run
+lazy from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric")
 

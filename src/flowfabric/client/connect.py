@@ -4,10 +4,9 @@ This module is imported only when an app starts. It imports all of the engine's 
 declares handlers does not need them.
 """
 
-from __future__ import annotations
-
 import secrets
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs, SeedWaitpointHmacSecretArgs
 from flowfabric.core.retention import RetentionPolicy
@@ -15,22 +14,19 @@ from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.loop import are_suspended
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.layers import Layer
 from flowfabric.engine.operations.retention_periods import PeriodSource, declare_periods
 from flowfabric.errors import StoreUnusable
 from flowfabric.settings import variable
+from flowfabric.stores.base import Store
 from flowfabric.stores.urls import is_server, store_for
 from flowfabric.util.answer_tokens import note_key_ids
-from flowfabric.util.extras import install_advice
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.layers import Layer
-    from flowfabric.observability.metrics import Metrics
-    from flowfabric.observability.tracing import Tracing
-    from flowfabric.stores.base import Store
-    from flowfabric.stores.passwords import PasswordFunction
+from flowfabric.util.extras import require_extra
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.observability.metrics import Metrics
+lazy from flowfabric.observability.tracing import Tracing
+lazy from flowfabric.remote import HttpEngine
+lazy from flowfabric.stores.passwords import PasswordFunction
 
 FIRST_KID: Final = "k1"
 
@@ -102,10 +98,7 @@ def server_engine(
     Raises:
         StoreUnusable: the HTTP client library is not installed.
     """
-    try:
-        from flowfabric.remote import HttpEngine  # noqa: PLC0415 - the HTTP client is an optional dependency
-    except ModuleNotFoundError as missing:
-        raise StoreUnusable(f"{missing.name} is not installed. {install_advice('http')}") from missing
+    require_extra("http", StoreUnusable, "httpx")
     api_token = token or variable("FF_TOKEN")
     return HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)
 

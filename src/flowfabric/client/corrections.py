@@ -1,13 +1,12 @@
 """Encoding a corrected input for a replay or a fork, so that it fills the parameters that it is meant for."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 from flowfabric.codec import Undecodable, Unencodable, encode_message
 from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.runs import RunView
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.input_bindings import (
     UNBOUND,
@@ -18,12 +17,8 @@ from flowfabric.core.payloads.input_bindings import (
 )
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
-from flowfabric.handlers import BoundCall, input_name_of
+from flowfabric.handlers import BoundCall, Handler, input_name_of
 from flowfabric.handlers.key_functions import is_computed, submitted_lock
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.handlers import Handler
 
 
 class NewInput(TypedDict):

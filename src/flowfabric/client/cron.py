@@ -1,7 +1,5 @@
 """``Cron`` and ``Every``, which define the times at which a schedule runs."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from datetime import datetime, timedelta

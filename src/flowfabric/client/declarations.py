@@ -1,10 +1,8 @@
 """Reading the handler declarations that workers have published."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -13,9 +11,7 @@ from flowfabric.contracts.declarations import DeclarationInfo, ListDeclarationsA
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.instants import moment_of
-
-if TYPE_CHECKING:
-    from flowfabric.client.run_calls import Sender
+lazy from flowfabric.client.run_calls import Sender
 
 
 class Declaration(msgspec.Struct, frozen=True, kw_only=True):

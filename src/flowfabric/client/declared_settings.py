@@ -1,30 +1,24 @@
 """Declaring budgets, quotas and schedules in ``on_start``, and renewing them with each worker heartbeat."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.run_calls import CallName, Sender, send
 from flowfabric.client.schedules import schedule_declaration
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import CreateBudgetArgs, DeclareBudgetArgs
 from flowfabric.contracts.overrides import Declared, Declarer
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, DeclareQuotaPolicyArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs, ScheduleUpdated
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from typing import Any
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
+from flowfabric.handlers import Handler
+lazy from flowfabric.engine.interface import AnyEngine
 
 Creation: TypeAlias = CreateBudgetArgs | CreateQuotaPolicyArgs | CreateScheduleArgs
 Declaration: TypeAlias = DeclareBudgetArgs | DeclareQuotaPolicyArgs | DeclareScheduleArgs

@@ -1,26 +1,21 @@
 """The plain JSON form of runs, steps and stored values, which ``/v1/runs`` and the command line share."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from flowfabric.codec import JSON
 from flowfabric.contracts.failing import FailingTry
+from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.states import PublicState
-from flowfabric.contracts.steps import RunningStep
+from flowfabric.contracts.steps import RecordedSteps, RunningStep
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.core.projection import project
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import NamedArguments
 from flowfabric.util.json_text import exact_text, parse_exact, require_shallow
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.contracts.steps import RecordedSteps
 
 NO_VALUE: Final = msgspec.Raw(b"null")
 """The default of a request's field for a user's JSON, which is ``Raw`` so that decoding rounds nothing."""

@@ -4,25 +4,20 @@ Processes of earlier releases cannot read a bulk action that has ``run_now`` or 
 The pages are in submission order, so no run is visited twice, although it may fail again meanwhile.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.bulk import BulkAct, BulkRefusal, StartBulkArgs
 from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
-from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.reads import ExecutionSummary, ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.reads import ExecutionSummary
+lazy from flowfabric.engine.operations.bulk import REFUSALS_KEPT, bulk_command, refusals_among
 
 PAGE_RUNS: Final = 256
 
@@ -123,8 +118,6 @@ async def act_on_each(
     engine: Executor, request: StartBulkArgs, on_progress: Callable[[Progress], None] = lambda _: None
 ) -> Progress:
     """Apply a bulk action to each run that its preview selects. The filter's times must be resolved."""
-    from flowfabric.engine.operations.bulk import bulk_command  # noqa: PLC0415 - imports all rules
-
     progress = Progress()
     preview = replace(request.preview(), with_ids=True)
     while True:
@@ -139,8 +132,6 @@ async def act_on_each(
 
 
 async def _execute_page(engine: Executor, commands: Sequence[Any], progress: Progress) -> None:
-    from flowfabric.engine.operations.bulk import REFUSALS_KEPT, refusals_among  # noqa: PLC0415 - as above
-
     answers = await engine.execute_many(commands) if commands else []
     results = {
         command.execution_id: answer

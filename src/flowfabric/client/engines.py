@@ -5,22 +5,17 @@ sync handler may call ``asyncio.run``. An engine runs in the loop that started i
 not started the app uses another loop's engine, which forwards the calls to its own loop.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
+from typing import Any, Final, TypeVar, Unpack
 
+from flowfabric.contracts.base import Command
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
 from flowfabric.errors import Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.duties import DutyRunner
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.layers import BatchOptions, CallOptions
+lazy from flowfabric.engine.duties import DutyRunner
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.layers import BatchOptions, CallOptions
 
 R = TypeVar("R")
 

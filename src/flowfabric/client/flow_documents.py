@@ -11,11 +11,10 @@
 requests.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -27,9 +26,6 @@ from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUE
 from flowfabric.contracts.member_errors import name_member, with_member
 from flowfabric.contracts.tenants import tenant_name
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class JoinDocument(msgspec.Struct, forbid_unknown_fields=True):

@@ -9,8 +9,6 @@
 A member can only depend on members that were added before it, so a flow built here has no cycle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import uuid
@@ -19,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, TypeAlias, TypeVar, Unpack, cast, overload
+from typing import Any, Final, Generic, Never, TypeVar, Unpack, cast, overload
 
 import msgspec
 
@@ -70,16 +68,13 @@ from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
-from flowfabric.handlers import BoundCall, require_handler, unbound
+from flowfabric.handlers import BoundCall, Handler, Target, require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, require_one_input
-
-if TYPE_CHECKING:
-    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
-    from flowfabric.engine.interface import AnyEngine, Clock
-    from flowfabric.handlers import Handler, Target
+lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
+lazy from flowfabric.engine.interface import AnyEngine, Clock
 
 R = TypeVar("R")
 In = TypeVar("In")
@@ -117,7 +112,7 @@ class Join(msgspec.Struct, frozen=True):
     policy: EdgeDependencyPolicy
 
 
-After: TypeAlias = "Member[Any] | Iterable[Member[Any]] | Join"
+type After = Member[Any] | Iterable[Member[Any]] | Join
 """The dependencies of a flow member.
 
 The value is one member, several members that must all succeed, or a join such as ``any_of(...)``.

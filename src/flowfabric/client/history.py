@@ -1,16 +1,12 @@
 """A run's recorded steps and stored log records."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import decode_result
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.logs import LogRecord, LogsPage, ReadLogsArgs
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, StepOrder
-
-if TYPE_CHECKING:
-    from flowfabric.client.run_calls import Sender
+lazy from flowfabric.client.run_calls import Sender
 
 
 class Step:

@@ -1,7 +1,5 @@
 """The list of execution kinds that ``FlowFabric.kinds`` returns."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.tallies import KindsPage, KindSummary
 
 

@@ -3,16 +3,11 @@
 The limits are not merged, because programs lift a handler's limit in this way on purpose.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.policy import ExecutionPolicy
+lazy from flowfabric.contracts.policy import ExecutionPolicy
 
 log = logging.getLogger("flowfabric")
 

@@ -9,19 +9,16 @@ waitpoint is open and the signing key is valid. The question and the choices are
 holder can send any payload, so the handler must validate the answer.
 """
 
-from __future__ import annotations
-
 import base64
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric.errors import InvalidInput
 from flowfabric.settings import variable
 from flowfabric.util.addresses import scheme_only
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+lazy from flowfabric.core.tokens import personal_token
 
 PUBLIC_URL: Final = "FF_PUBLIC_URL"
 PAGE: Final = "/w/"
@@ -69,8 +66,6 @@ def make_link(
         InvalidInput: the public URL is missing or invalid, or the link would be too long.
         TypeError: a payload is not JSON-serialisable.
     """
-    from flowfabric.core.tokens import personal_token  # noqa: PLC0415 - imports all records
-
     base = public_url or variable("FF_PUBLIC_URL") or ""
     if not base.startswith(("http://", "https://")):
         raise InvalidInput(

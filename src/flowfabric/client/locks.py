@@ -1,18 +1,13 @@
 """Reading the state of a lock."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-from flowfabric.client.run_calls import send
+from flowfabric.client.run_calls import Sender, send
 from flowfabric.codec import decode_accepted
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.engine.outages import reading_values
 from flowfabric.handlers.key_functions import lock_name
 from flowfabric.util.arguments import refusal
-
-if TYPE_CHECKING:
-    from flowfabric.client.run_calls import Sender
 
 
 async def read_state(sender: Sender, lock: str, state_type: Any) -> Any:

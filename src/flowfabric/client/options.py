@@ -1,20 +1,14 @@
 """Reading the options of a submission from JSON documents and from the command line."""
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Any, cast
 
-from typing import TYPE_CHECKING, Any, cast
+import msgspec
 
 from flowfabric.contracts.durations import parse_duration_ms
-from flowfabric.contracts.options import OPTIONS
+from flowfabric.contracts.options import OPTIONS, Subject
 from flowfabric.contracts.policy import policy_from_builtins
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    import msgspec
-
-    from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.contracts.options import Subject
+lazy from flowfabric.client.submissions import SubmitOptions
 
 
 def document_values(document: msgspec.Struct, subject: Subject) -> dict[str, Any]:

@@ -1,25 +1,21 @@
 """Waiting for the reply to a request, or for a note. A waiting handler is suspended."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, Ended, Open, Sender, handler_calls
 from flowfabric.codec import decode_value
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.replies import AwaitedValue, ReadNoteArgs, ReadReplyArgs, ReplyState, ReplyView
 from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.topics import ended_topic, value_topic
 from flowfabric.engine.outages import reading_values
 from flowfabric.reruns.branches import waiting_for_others
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
 
 CODED_REASON: Final = "only a client with the app's codecs can read the reason"
 POLL_MS: Final = 1_000

@@ -5,25 +5,20 @@ inside steps, and in handlers without a ``Task``, that function is called direct
 the handler's ``RunCalls``, which journals it; see ``flowfabric.task.calls.run_calls``.
 """
 
-from __future__ import annotations
-
+import asyncio
 import math
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from flowfabric.client.uncommitted import explained, uncommitted
+from flowfabric.contracts.base import Command
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.reruns.branches import active_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.util.arguments import seconds
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Callable, Sequence
-    from datetime import timedelta
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.replies import AwaitedValue
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.contracts.replies import AwaitedValue
+lazy from flowfabric.engine.interface import AnyEngine
 
 T = TypeVar("T")
 

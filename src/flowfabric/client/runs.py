@@ -1,10 +1,11 @@
 """``Run``, the client's handle to one execution. In a handler, its calls are journalled."""
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
+from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, overload
+from typing import Any, Final, Generic, Literal, Protocol, TypeVar, overload
+from uuid import UUID
 
 import msgspec
 
@@ -26,6 +27,7 @@ from flowfabric.client.run_calls import (
 from flowfabric.client.timeouts import result_timeout
 from flowfabric.client.updates import Updates
 from flowfabric.codec import decode_result, encode_message, require_type
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
@@ -33,6 +35,7 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation, R
 from flowfabric.contracts.failing import RunNowArgs
 from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
 from flowfabric.contracts.ids import Amount, Name
+from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.logs import LogsPage
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
@@ -42,29 +45,23 @@ from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.contracts.states import PublicState, WaitpointState
 from flowfabric.contracts.steps import RecordedStep, StepOrder
 from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFramesArgs
-from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
+from flowfabric.contracts.suspensions import (
+    ListPendingWaitpointsArgs,
+    PendingWaitpointInfo,
+    ReadWaitpointTokenArgs,
+)
 from flowfabric.contracts.tenants import tenant_name
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
-from flowfabric.handlers import BoundCall
+from flowfabric.handlers import BoundCall, Handler
 from flowfabric.handlers.templates import Template
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import amounts, refusal, require
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-    from datetime import timedelta
-    from uuid import UUID
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.keyring import WaitpointToken
-    from flowfabric.contracts.suspensions import PendingWaitpointInfo
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
+lazy from flowfabric.engine.interface import AnyEngine
 
 R = TypeVar("R")
 T = TypeVar("T")

@@ -1,16 +1,17 @@
 """The client's handles to schedules, and the commands that create and declare schedules."""
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Callable, Generator
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.client.cron import required_instant_ms, timing_of
+from flowfabric.client.cron import Cron, Every, required_instant_ms, timing_of
 from flowfabric.client.run_calls import Sender, send
-from flowfabric.client.submissions import Submissions
+from flowfabric.client.runs import Run
+from flowfabric.client.submissions import Submissions, SubmitOptions
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.schedules import (
     BackfillScheduleArgs,
@@ -31,20 +32,12 @@ from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.cron import for_display, local_time
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
+from flowfabric.handlers import Handler
+from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.handlers.set_order import input_digest
 from flowfabric.util.arguments import delay_ms, refusal, require
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator
-
-    from flowfabric.client.cron import Cron, Every
-    from flowfabric.client.runs import Run
-    from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.interface import AnyEngine, Clock
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.carried import CarriedVariables
+lazy from flowfabric.engine.interface import AnyEngine, Clock
 
 R = TypeVar("R")
 

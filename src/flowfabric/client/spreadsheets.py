@@ -4,13 +4,9 @@ CSV has no types, so a spreadsheet guesses them. An apostrophe before a cell mak
 but the alternative, ``="text"``, is itself a formula.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
+from typing import Final
 
 CELL_UNITS_MAX: Final = 32_000
 """The length of a cell in UTF-16 units. Excel continues a cell of more than 32,767 in a new row."""

@@ -1,8 +1,6 @@
 """The client's part of a search for a text: the values that only the app's codecs can read."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -11,10 +9,8 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_text import WantedText
 from flowfabric.engine.outages import reading_values
-
-if TYPE_CHECKING:
-    from flowfabric.client.run_calls import Sender
-    from flowfabric.contracts.reads import ListExecutionsResult, ListExecutionSummariesArgs
+lazy from flowfabric.client.run_calls import Sender
+lazy from flowfabric.contracts.reads import ListExecutionsResult, ListExecutionSummariesArgs
 
 RUNS_PER_READ: Final = 8
 """The number of runs whose values are in memory together. Offloaded values can be very large."""

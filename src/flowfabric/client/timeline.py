@@ -1,14 +1,10 @@
 """Merging the separately stored parts of a run's history, such as frames and events, in order of time."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.runs import RunView
+lazy from flowfabric.contracts.runs import RunView
 
 BEFORE_FRAMES: Final = 0
 AMONG_FRAMES: Final = 1

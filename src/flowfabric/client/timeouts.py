@@ -1,16 +1,11 @@
 """The timeout of a caller that waits for a result."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from datetime import timedelta
 
 from flowfabric.util.arguments import seconds
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from datetime import timedelta
 
 
 @asynccontextmanager

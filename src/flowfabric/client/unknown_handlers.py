@@ -1,22 +1,17 @@
 """The warning about a handler name that no worker knows, which the command line and the server share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, TypeAlias
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from typing import Any
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.errors import FlowFabricError
 from flowfabric.util.spelling import unknown_name_warnings
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-
-    from flowfabric.contracts.base import Command
-
-    Execute: TypeAlias = Callable[[Command[Any]], Awaitable[Any]]
+type Execute = Callable[[Command[Any]], Awaitable[Any]]
 
 
 async def unknown_handler_warnings(execute: Execute, namespace: str, names: Collection[str]) -> list[str]:

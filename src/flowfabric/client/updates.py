@@ -3,22 +3,22 @@
 No state is kept per reader. A reader's cursor is a position in the store, so it can resume in any process.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import sys
 import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.client.timeline import AMONG_FRAMES, Entry, Moment, Page, Timeline
 from flowfabric.codec import JSON, Undecodable, decode_value
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_START
 from flowfabric.contracts.notes import ReadNotesArgs
@@ -30,12 +30,8 @@ from flowfabric.core.topics import execution_topic
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.json_text import exact_text, parse_exact
 from flowfabric.util.sse import END, Message, encoded, heartbeat
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.contracts.wire import to_wire
+lazy from flowfabric.engine.interface import AnyEngine
 
 R = TypeVar("R")
 
@@ -454,6 +450,4 @@ def _progress_of(view: RunView) -> dict[str, Any] | None:
 
 def frame_message(frame: StreamFrame, attempt_index: int, cursor: str) -> Message:
     """Convert a stream frame to the message that the server sends to clients that follow a run."""
-    from flowfabric.contracts.wire import to_wire  # noqa: PLC0415 - imports most contracts
-
     return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, cursor)

@@ -9,8 +9,6 @@ is rejected. A result is stored even if it fails validation, because the work th
 done.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging

@@ -3,11 +3,10 @@
 Each argument is encoded and decoded with its own type, exactly as a handler's single input is.
 """
 
-from __future__ import annotations
-
 from collections import abc
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import JSON, Undecodable, Unencodable, decode_accepted, decode_value, encode_value
 from flowfabric.codec.json_form import has_zone, parse_json, split_array, split_object, write_json
@@ -15,9 +14,6 @@ from flowfabric.codec.roundtrip import with_zones
 from flowfabric.codec.type_shapes import Form, shape_of
 from flowfabric.codec.untyped import with_labelled_classes, with_value_labels
 from flowfabric.core.payloads.payload_marks import count_parts, split_labels, without_class_tags
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 
 def encode_arguments(values: Mapping[str, Any], type_of: Callable[[str], Any]) -> bytes:

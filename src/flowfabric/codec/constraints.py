@@ -5,14 +5,13 @@ it. The metadata is then applied to the decoded value. Only Pydantic's metadata 
 such as a ``BeforeValidator``, lets Pydantic read the JSON itself. Descriptive metadata is ignored.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re
 import sys
 import typing
 from collections import abc
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -20,7 +19,7 @@ from fractions import Fraction
 from functools import cached_property
 from pathlib import PurePath
 from types import NoneType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -33,9 +32,6 @@ from flowfabric.codec.type_hints import map_arguments, parts_of, union_members, 
 from flowfabric.codec.type_shapes import Form, collection_of, shape_of
 from flowfabric.codec.untyped import with_labelled_classes, with_value_labels
 from flowfabric.core.payloads.payload_marks import UNSET, split_labels, without_class_tags
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 
 def _is_multiple(value: Any, step: Any) -> bool:

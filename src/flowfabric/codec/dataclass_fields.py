@@ -5,15 +5,11 @@ a class is therefore decoded field by field, and completed here. Its validators 
 dataclass: a sender's instance has passed them already, and they may change a value each time.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Mapping
+from typing import Annotated, Any
 
 from flowfabric.codec.constraints import Constraints, is_pydantic_field
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 def described_fields(kind: Any) -> dict[str, Any]:

@@ -1,7 +1,5 @@
 """The advice for Django's models and query sets, which cannot be stored."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -1,18 +1,17 @@
 """A codec that encrypts stored values."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
+
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from flowfabric.codec.errors import Undecodable
 from flowfabric.errors import InvalidInput
-from flowfabric.util.extras import install_advice
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from flowfabric.util.extras import require_extra
 
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
@@ -34,10 +33,7 @@ class Encrypt:
     name = "encrypt"
 
     def __init__(self, keys: Mapping[str, bytes], *, digest_key: bytes | None = None) -> None:
-        try:
-            from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - an extra
-        except ImportError as error:
-            raise ImportError(f"Encrypt needs cryptography. {install_advice('encrypt')}") from error
+        require_extra("encrypt", ImportError, "cryptography")
         if not hasattr(keys, "items") or not keys or not all(_KEY_ID.fullmatch(str(name)) for name in keys):
             raise InvalidInput(field="keys", rule='keys by id, as in {"2027-01": key}; an id is a short word')
         digest_key = list(keys.values())[-1] if digest_key is None else digest_key
@@ -59,8 +55,6 @@ class Encrypt:
         Raises:
             Undecodable: the key is missing or wrong, or the data has been changed.
         """
-        from cryptography.exceptions import InvalidTag  # noqa: PLC0415 - an extra
-
         key_id = data[: max(0, data.find(b":", 0, 65))]
         if (cipher := self._ciphers.get(key_id)) is None:
             raise Undecodable(f"Encrypt has no key with the id {key_id.decode(errors='replace')!r}")

@@ -1,7 +1,5 @@
 """The fixed defaults of a record class's fields. No default factory of the user's is called."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from contextlib import suppress

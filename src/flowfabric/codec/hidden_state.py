@@ -5,8 +5,6 @@ order of an ``OrderedDict``. ``encodable`` puts such state where they find it. O
 ``maxlen`` of a deque, has no JSON form, and ``lost_settings`` finds it.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import gc

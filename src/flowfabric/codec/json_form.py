@@ -4,8 +4,6 @@ JSON cannot express NaN or infinity. Like the standard ``json`` module, this mod
 ``NaN`` and ``Infinity``.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools
@@ -19,6 +17,7 @@ from contextlib import suppress
 from datetime import datetime, time, timedelta, timezone
 from operator import attrgetter
 from typing import Any, Final
+lazy import zoneinfo
 
 import msgspec
 
@@ -375,12 +374,10 @@ def zone_name(zone: Any) -> str:
 @functools.lru_cache(1_024)
 def _zone_of_file(path: str) -> str:
     """Return the name under which ``ZoneInfo`` finds a zone's file, or an empty string if it does not."""
-    from zoneinfo import TZPATH, ZoneInfo  # noqa: PLC0415 - slow to import, and rarely needed
-
-    roots = (*TZPATH, *sys.modules["dateutil.tz"].TZPATHS)
+    roots = (*zoneinfo.TZPATH, *sys.modules["dateutil.tz"].TZPATHS)
     name = next((path.removeprefix(f"{root}/") for root in roots if path.startswith(f"{root}/")), path)
     with suppress(LookupError, ValueError, OSError):
-        return ZoneInfo(name).key
+        return zoneinfo.ZoneInfo(name).key
     return ""
 
 

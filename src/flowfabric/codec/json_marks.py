@@ -4,8 +4,6 @@ This module adds these marks when encoding, and restores the unset fields after 
 ``core.payloads.payload_marks`` defines the format of the marks.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

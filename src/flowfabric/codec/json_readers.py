@@ -9,8 +9,6 @@ the cases that they cannot handle:
 - Decoding a result without running its validators again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect
@@ -22,7 +20,7 @@ from datetime import date, datetime
 from enum import Enum, auto
 from functools import cached_property
 from types import GenericAlias
-from typing import Annotated, Any, Final, Literal, TypeAlias, get_origin
+from typing import Annotated, Any, Final, Literal, get_origin
 
 import msgspec
 
@@ -56,7 +54,7 @@ from flowfabric.codec.type_shapes import (
 )
 from flowfabric.core.payloads.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET, without_class_tags
 
-Read: TypeAlias = "Callable[[bytes], Any]"
+type Read = Callable[[bytes], Any]
 
 _DECODE_ERRORS: Final = (TypeError, ValueError)
 _CLOCK_BOUND: Final = {

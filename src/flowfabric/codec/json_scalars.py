@@ -5,8 +5,6 @@ NumPy scalars, and classes that define their own Pydantic schema, such as ``Http
 none of those libraries: if such a value exists, its library is already imported.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -5,8 +5,6 @@ types. Both read a ``Decimal`` exactly from a string, so a number that a float w
 Other numbers stay as they are, because a validator may expect a number.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

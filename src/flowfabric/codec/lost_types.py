@@ -3,15 +3,11 @@
 The search only serves warnings, so it is bounded, and may miss a change late in a large value.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from flowfabric.codec.roundtrip import is_equal
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 VALUES_MAX: Final = 1_000
 """The number of values that a search compares. A container that is unchanged counts as one."""

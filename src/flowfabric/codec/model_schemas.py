@@ -5,8 +5,6 @@ that happens, the subschema is left in place, because input forms are built from
 ``x-unchecked``. The engine then skips that subschema, and only the handler validates the value.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any, Final, cast
 

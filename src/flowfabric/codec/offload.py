@@ -3,8 +3,6 @@
 A blob is durable before the record that refers to it is committed, and its digest is checked when it is read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -12,10 +10,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+lazy from fsspec import AbstractFileSystem
+lazy from fsspec.core import url_to_fs
+lazy from fsspec.dircache import DirCache
+lazy from fsspec.implementations.cached import CachingFileSystem
+lazy from fsspec.implementations.local import LocalFileSystem
+
 from flowfabric.codec.errors import Undecodable, Unencodable
 from flowfabric.util import platform
 from flowfabric.util.arguments import refusal
-from flowfabric.util.extras import install_advice
+from flowfabric.util.extras import require_extra
 
 BLOB_BYTES_MAX: Final = 256 * 1024 * 1024
 REFERENCE: Final = re.compile(rb"flowfabric-blob:([0-9a-f]{32}):([0-9a-f]{64})")
@@ -151,14 +155,7 @@ class _Place(NamedTuple):
 
 
 def _open(url: str, options: dict[str, Any]) -> _Place:
-    try:
-        from fsspec import AbstractFileSystem  # noqa: PLC0415 - an extra
-        from fsspec.core import url_to_fs  # noqa: PLC0415
-        from fsspec.dircache import DirCache  # noqa: PLC0415
-        from fsspec.implementations.cached import CachingFileSystem  # noqa: PLC0415
-        from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415
-    except ImportError as error:
-        raise ImportError(f"Offload needs fsspec. {install_advice('offload')}") from error
+    require_extra("offload", ImportError, "fsspec")
     outer, root = url_to_fs(url, **options | {"skip_instance_cache": True})
     chain = [outer]
     while isinstance(inner := getattr(chain[-1], "fs", None), AbstractFileSystem):

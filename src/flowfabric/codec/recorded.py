@@ -8,8 +8,6 @@ A part stays as decoded if the recorded JSON does not have its type, as when a v
 form, or if it would not encode to that JSON again, as with a custom serializer.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet

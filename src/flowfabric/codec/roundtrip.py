@@ -6,8 +6,6 @@ the reader asked for the new type. If the reader's type also allows the original
 JSON restores it (see ``core.payloads.payload_marks``).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
@@ -15,6 +13,7 @@ from contextlib import suppress
 from datetime import datetime, time
 from ipaddress import IPv4Interface, IPv6Interface
 from typing import Any, Final, NamedTuple
+lazy from zoneinfo import ZoneInfo
 
 from flowfabric.codec.json_form import (
     field_keys,
@@ -229,8 +228,6 @@ def in_zone(value: datetime | time, name: str) -> datetime | time:
 
     If the zone is unknown, or its rules have changed, the value keeps its fixed offset.
     """
-    from zoneinfo import ZoneInfo  # noqa: PLC0415 - slow to import, and rarely needed
-
     with suppress(LookupError, ValueError, OSError, OverflowError):
         for fold in (0, 1):
             zoned = value.replace(tzinfo=ZoneInfo(name), fold=fold)

@@ -1,7 +1,5 @@
 """The JSON Schemas of signal payload types, against which the engine validates incoming signals."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Clearing what the codec has cached about types, which are assumed not to change while a program runs."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -4,8 +4,6 @@ Unlike ``typing.get_type_hints``, this module evaluates only the requested annot
 module imports under ``TYPE_CHECKING``, and accepts recursive aliases.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import functools

@@ -5,8 +5,6 @@ type's decoder differs from the schema: ``x-unchecked`` where it may accept more
 may accept less.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
@@ -35,6 +33,7 @@ from flowfabric.core.payloads.payload_schemas import (
     VALIDATED,
     unchecked_keywords,
 )
+lazy from flowfabric.codec import model_schemas
 
 _CHECKED_SCALARS: Final = (
     str, int, float, bool, None, NoneType, Literal, date, datetime, time, timedelta, Decimal, UUID,
@@ -142,8 +141,6 @@ _cached_schema = functools.lru_cache(1_024)(_make_schema)
 
 
 def _model_schema(kind: Any, *, as_written: bool) -> dict[str, Any]:
-    from flowfabric.codec import model_schemas  # noqa: PLC0415 - imports Pydantic, which is optional
-
     return model_schemas.written_model_schema(kind) if as_written else model_schemas.model_schema(kind)
 
 

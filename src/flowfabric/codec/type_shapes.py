@@ -1,7 +1,5 @@
 """The structure of a type: its members, items and fields, and whether it can be decoded from JSON at all."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

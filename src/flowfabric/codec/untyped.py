@@ -7,8 +7,6 @@ an annotation nor a validator. A part whose label cannot be applied stays plain 
 Validators and ``__post_init__`` see a field without a type as plain data; it gets its classes afterwards.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 A label names one of a few standard classes, or an enum. No label imports anything or selects any other class.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import re

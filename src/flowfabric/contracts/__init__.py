@@ -3,16 +3,15 @@
 Each subject has its own module, and this package re-exports their names. To add a name, define it in
 its subject's module; an alias or a constant needs an annotation, as in ``Tag: TypeAlias = ...`` and
 ``LIMIT: Final = ...``. To add a module, add its import below for type checkers. At run time, modules
-are discovered automatically and imported when one of their names is first used.
+are discovered automatically and imported when one of their names is first used, because ``lazy import`` has
+no form with a star.
 """
-
-from __future__ import annotations
 
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.util.lazy import load_name
+lazy from flowfabric.util.discovery import submodule_names
 
 if TYPE_CHECKING:
     from flowfabric.contracts.backend import *
@@ -88,7 +87,7 @@ else:
     """Internal names that subject modules define but that are left out of ``__all__``."""
 
     def __getattr__(name: str) -> object:
-        value = _public_names() if name == "__all__" else load_name(__name__, name, _subjects())
+        value = _public_names() if name == "__all__" else _find(name)
         globals()[name] = value
         return value
 
@@ -97,9 +96,16 @@ else:
 
     @cache
     def _subjects() -> tuple[str, ...]:
-        from flowfabric.util.discovery import submodule_names  # noqa: PLC0415 - too slow for `--help`
-
         return tuple(name for name in submodule_names(__name__) if name not in _HELPERS)
+
+    def _find(name: str) -> object:
+        """Import and return a submodule, or a name that a subject's module has."""
+        if name in _HELPERS or name in _subjects():
+            return import_module(f"{__name__}.{name}")
+        for subject in _subjects():
+            if hasattr(module := import_module(f"{__name__}.{subject}"), name):
+                return getattr(module, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def _public_names() -> list[str]:
         """Return the sorted public names of all subject modules, for ``__all__``."""

@@ -1,7 +1,5 @@
 """Commands that check the store's health and report the deployment's capabilities."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.contracts.base import Command, Value

@@ -5,8 +5,6 @@ An outcome describes a result; its tag is the variant's name on the wire. Subcla
 automatically frozen and keyword-only.
 """
 
-from __future__ import annotations
-
 from typing import Any, Generic, TypeVar, dataclass_transform
 
 import msgspec

@@ -1,7 +1,5 @@
 """Commands that block, unblock, pause and unpause executions, to control whether workers claim them."""
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 from flowfabric.contracts.base import Command, Outcome

@@ -1,7 +1,5 @@
 """Suspending an execution on several concurrent waits, one for each branch of its handler."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

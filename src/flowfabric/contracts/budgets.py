@@ -5,8 +5,6 @@ limit is rejected and only increments the breach count, unless the report sets `
 A limit of 0 means unlimited.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 import msgspec

@@ -1,8 +1,7 @@
 """Bulk actions: one operation, such as a replay or a cancellation, on all executions that match a filter."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from collections.abc import Sequence
+from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -16,10 +15,6 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiverEffect
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 ShownIds: TypeAlias = Annotated[tuple[ExecutionId, ...], Meta(max_length=PAGE_ROWS_MAX)]
 

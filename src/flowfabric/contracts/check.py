@@ -5,8 +5,6 @@ constructed directly, a fast compiled predicate accepts valid values. If the pre
 walk over the fields finds the error.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from types import NoneType, UnionType

@@ -4,8 +4,6 @@ The children submitted by one call in a handler form a *group*. A parent numbers
 group is identified by the number of its first child.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

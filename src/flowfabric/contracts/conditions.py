@@ -1,7 +1,5 @@
 """Resume conditions, which define the signals that a suspended execution needs in order to continue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Annotated, TypeAlias, Union
 

@@ -1,7 +1,5 @@
 """Commands that count executions by filter, state, lane, handler version or failure reason."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

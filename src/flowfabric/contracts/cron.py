@@ -1,7 +1,5 @@
 """Helpers for cron expressions, which expand syntax that cronsim lacks and warn about misleading steps."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Cursors for frame streams: ``start``, ``end`` or an entry id."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Handler declarations, which workers publish so that clients can submit work by kind name alone."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, field

@@ -1,7 +1,5 @@
 """Deleting finished executions and flows on request, with all the data that they hold."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.base import Command, Outcome
 from flowfabric.contracts.ids import Amount, ExecutionId, FlowId, Text
 

@@ -1,7 +1,5 @@
 """Commands that tell an autoscaler how much work a lane has, and a worker whether any is left for it."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

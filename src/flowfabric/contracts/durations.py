@@ -3,8 +3,6 @@
 Every interface uses these functions. Text that has two plausible readings is refused.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime, tzinfo

@@ -5,8 +5,6 @@ means the oldest retained event. A consumer that saves the cursor of the last ev
 resumes from that cursor, receives every event at least once.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Commands that create, end, delay, replay and tag executions."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 import msgspec

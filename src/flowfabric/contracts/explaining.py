@@ -1,7 +1,5 @@
 """Explanations of why an execution is not running and how it can proceed."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Failing runs, and ending the delay before a run's next try."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.ids import ExecutionId, Text, TimestampMs
 from flowfabric.contracts.states import PublicState

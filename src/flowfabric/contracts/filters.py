@@ -1,7 +1,5 @@
 """Filters that select executions for lists, counts and bulk actions."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final, TypeAlias
 

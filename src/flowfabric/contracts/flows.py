@@ -1,7 +1,5 @@
 """Flows: groups of executions and the dependencies between them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Forks: new executions that start from a copy of part of another execution's journal."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.contracts.base import Command, Value

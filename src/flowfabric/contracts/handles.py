@@ -4,8 +4,6 @@ Handles are written in version 2 of the format, little-endian. Version 1, which 
 the store tag, is read but never written. A handle is neither signed nor encrypted.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Commands that list an execution's attempts and the signals that it received."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -4,8 +4,6 @@ An id is an ordinary string whose type annotation carries its pattern, so comman
 converting it. The canonical form of an id uses hyphenated lower-case UUIDs.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 from typing import Annotated, Final, TypeAlias

@@ -1,7 +1,5 @@
 """The stored description of how an input fills its handler's parameters."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

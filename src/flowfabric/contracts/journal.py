@@ -3,8 +3,6 @@
 An entry's key is the name of the call and an ordinal, which numbers the calls that share that name.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta

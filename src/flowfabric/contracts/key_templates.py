@@ -1,7 +1,5 @@
 """The published form of a ``Template``, from which a lock or a quota key is computed without the handler."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Waitpoint tokens, which are redacted when printed, and commands that manage their signing keys."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Lanes: queues whose names are unique within a namespace. Lanes need not be declared before use."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from flowfabric.contracts.base import Command, Outcome, Value

@@ -1,7 +1,5 @@
 """Commands that grant, claim, renew, expire, revoke and reclaim leases on executions."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Size, count and time limits for commands. Each constant's name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.util import constants

@@ -1,7 +1,5 @@
 """Locks, which limit how many executions that name them run at once, and the state that a lock protects."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """The log records that a handler writes with ``logging``, stored with its execution."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta

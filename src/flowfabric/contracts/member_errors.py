@@ -1,13 +1,7 @@
 """Naming the member of a flow in an error that it has caused."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-
-if TYPE_CHECKING:
-    from flowfabric.errors import FlowFabricError
+lazy from flowfabric.errors import FlowFabricError
 
 
 def with_member(message: str, name: str) -> str:

@@ -1,7 +1,5 @@
 """Notes: a small JSON document in which a handler describes the state of its execution."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Overlap policies, for submissions that find open executions with the same lock and kind."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -4,8 +4,6 @@ Each of these has named *settings*. Application code *declares* their values, an
 individual settings. An override stays in force until it is removed, even if the declared value changes.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

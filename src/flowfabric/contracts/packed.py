@@ -5,8 +5,6 @@ in the field ``type``. Every operation supports this encoding, whereas the encod
 the REST routes that clients in other languages use.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, Final, Protocol
 

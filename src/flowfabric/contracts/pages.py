@@ -1,7 +1,5 @@
 """The page size of list commands. Sizes above the maximum are capped; use the cursor to read the rest."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypeAlias
 
 from msgspec import Meta

@@ -4,8 +4,6 @@ The partition index is the CRC-16/XMODEM of the id's bytes, modulo the family's 
 already contains a partition tag, that tag is used and never recomputed.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import crc_hqx
 from typing import Annotated, Final, TypeAlias

@@ -6,8 +6,6 @@ rejected, as are ``fallback_policy`` and the routing fields ``preferred_locality
 In JSON, ``required_capabilities`` may also appear at the top level; the two lists are then combined.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Self, TypeAlias

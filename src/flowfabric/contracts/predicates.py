@@ -5,8 +5,6 @@ Every command is validated, so each predicate is generated as source text and co
 inconclusive: the slow path in ``check.py`` then decides, and reports the error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Commands for the questions that handlers ask people, including approvals that need several answers."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

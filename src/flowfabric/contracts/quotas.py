@@ -1,7 +1,5 @@
 """Quota policies, which limit the rate of claims in a sliding window and the number of concurrent claims."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Commands that read executions: snapshots, states, results and paginated lists."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

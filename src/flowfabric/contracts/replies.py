@@ -1,7 +1,5 @@
 """Requests, which are signals that expect a reply, and the commands that read replies and notes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.contracts.base import Command, Outcome, Value

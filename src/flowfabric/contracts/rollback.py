@@ -1,7 +1,5 @@
 """Rollback: an execution that cannot complete runs its compensations before it ends."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from flowfabric.contracts.base import Command, Outcome, Value

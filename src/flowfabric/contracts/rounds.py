@@ -1,7 +1,5 @@
 """Rounds: the parts of an execution between its restarts."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

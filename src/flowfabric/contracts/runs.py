@@ -1,7 +1,5 @@
 """Commands with which a client finds an execution and reads its status and outcome."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.contracts.base import Command, Value

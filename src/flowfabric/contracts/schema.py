@@ -5,21 +5,17 @@
 The schemas cover only the type annotations, not the cross-field rules in the commands' ``validate``.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from datetime import datetime
 from enum import Enum, StrEnum
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from flowfabric.contracts.predicates import unwrap
 from flowfabric.contracts.streams import StreamFrame
 from flowfabric.contracts.wire import BARE, DIGITS, NEWTYPES, is_external
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class Form(StrEnum):

@@ -1,7 +1,5 @@
 """Commands that deliver signals, buffer early signals, and read the signals that resumed an attempt."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta

@@ -5,8 +5,6 @@ the cost totals of the execution and of its ancestors, and each of these executi
 limits.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """State enumerations, and the state vector that combines the seven dimensions of an execution's state."""
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 from flowfabric.contracts.base import Value

@@ -1,7 +1,5 @@
 """An execution's steps as an operator sees them: the running ones, and the recorded ones with durations."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

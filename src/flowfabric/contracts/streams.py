@@ -1,7 +1,5 @@
 """Frame streams: commands that write and read the output of a running attempt."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

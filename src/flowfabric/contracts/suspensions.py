@@ -1,7 +1,5 @@
 """Suspending and resuming executions, and the waitpoints they wait on."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta

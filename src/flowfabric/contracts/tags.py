@@ -1,7 +1,5 @@
 """Tags that a handler sets on its own execution."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.contracts.base import Command

@@ -1,7 +1,5 @@
 """Tallies: how many executions completed and failed, by minute and by kind, and what budgets spent."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

@@ -4,18 +4,14 @@ The submitter resolves the tenant, so inheriting it needs no load. The tag canno
 handler and its children would keep the old tenant.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 from uuid import UUID
 
 from flowfabric.contracts.ids import Name, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.util.arguments import refusal, require
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 TENANT_TAG: Final = "flowfabric.tenant"
 """The tag that names a run's tenant. It does not count towards the limit of tags."""

@@ -1,7 +1,5 @@
 """Waivers: letting an execution that only strictness holds back continue as with ``strict=False``."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.ids import Amount, ExecutionId, Text
 from flowfabric.contracts.states import PublicState

@@ -7,8 +7,6 @@
   rejected, because a policy must never be partly ignored.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

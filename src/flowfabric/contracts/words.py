@@ -4,21 +4,15 @@ Requests must use known values. A response from a newer server may contain unkno
 usually tolerate: inside ``unknown_words_kept``, they are decoded as ad hoc members.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
+from msgspec import Struct
 from msgspec.structs import force_setattr
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from msgspec import Struct
-
 
 _keeps_unknown: Final = ContextVar("flowfabric_keeps_unknown", default=False)
 

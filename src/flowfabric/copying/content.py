@@ -6,29 +6,22 @@ Log entries keep their numbers, because events and cursors refer to them. Versio
 record contains one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.core.indexes import TURNS, index_rows
-from flowfabric.core.records import RECORD_TYPES, encode_record, kind_of
+from flowfabric.core.records import RECORD_TYPES, Key, Record, encode_record, kind_of
 from flowfabric.core.work import Trim
 from flowfabric.stores import scan
 from flowfabric.stores.base import Change, Commit
-from flowfabric.stores.copy import LogEntry
+from flowfabric.stores.copy import CopyableStore, LogEntry
 from flowfabric.stores.log import EMPTY_ENTRY, ENTRIES_MAX, topics_of, unpack
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from flowfabric.core.records import Key, Record
-    from flowfabric.stores.copy import CopyableStore
-
-    Progress = Callable[[str, int], None]
-    """A function that receives the present activity, and the number of items that it has handled."""
+type Progress = Callable[[str, int], None]
+"""A function that receives the present activity, and the number of items that it has handled."""
 
 BYTES_AT_ONCE: Final = 4 * 1024 * 1024
 """The size at which a load ends, and at which the unsent commits are sent."""

@@ -7,18 +7,18 @@ Invariants, which hold through interruptions and for several copies at once:
 - Records are removed only from a store that was found empty behind a fence.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.audit import audit
 from flowfabric.copying import content
+from flowfabric.copying.content import Progress
 from flowfabric.core.records import KEYRING_ID, Execution, Keyring, WorkerRegistration, key_for
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.operations.lists import load_one, load_records
@@ -27,12 +27,7 @@ from flowfabric.stores.clock import STEP_BACK_MS_MAX
 from flowfabric.stores.copy import FENCE_IDS, CopyableStore, Fence, Role, replaced_fence
 from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.stores.urls import is_in_memory, is_server, store_for, store_format
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.copying.content import Progress
-    from flowfabric.stores.passwords import PasswordFunction
+lazy from flowfabric.stores.passwords import PasswordFunction
 
 NAMED_MAX: Final = 3
 """The number of workers or violations that an error names."""

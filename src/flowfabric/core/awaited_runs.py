@@ -4,16 +4,12 @@ The stored reason is the text of the uncaught ``RunFailed`` or its like, which q
 That quotation is used instead of the other run's record, which may have been replayed or deleted since.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from flowfabric.contracts.ids import parse_execution_id
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _RUN_ENDED: Final = re.compile(
     r"(?:flowfabric\.errors\.)?Run(?P<outcome>Failed|Cancelled|Expired|Skipped): [^()]*"

@@ -5,11 +5,10 @@ work correctly but share its throughput, so this report helps with choosing lane
 partitioned by their own UUID, such as those from ``submit``, are not affected.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Iterable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -17,9 +16,6 @@ from flowfabric.contracts.base import Value
 from flowfabric.contracts.ids import LaneId, lane_partition, parse_lane_id
 from flowfabric.contracts.partitions import FLOW_PARTITIONS, PartitionIndex
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 PARTITIONS_MAX: Final = 65_535
 ELEVATED_FROM_PERCENT: Final = 5

@@ -8,9 +8,8 @@
   ``OperatorOnly`` or ``TimeoutOnly``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
@@ -21,15 +20,12 @@ from flowfabric.contracts.conditions import (
     Count,
     CountKind,
     OperatorOnly,
+    ResumeCondition,
+    SignalMatcher,
     Single,
     TimeoutOnly,
 )
 from flowfabric.contracts.signals import SignalEffect
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.contracts.conditions import ResumeCondition, SignalMatcher
 
 Satisfiers = dict[str, tuple[str, ...]]
 """Maps each node's path to the signals, waitpoints or sources counted for it, in order of arrival."""

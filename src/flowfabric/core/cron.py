@@ -1,20 +1,18 @@
 """Computing a schedule's run times, in milliseconds since 1970, and tracking which of them have run."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta, timezone
 from itertools import count, islice, takewhile
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
+
+lazy from cronsim import CronSim
 
 from flowfabric.contracts.cron import cron_fields
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG, SCHEDULED_ZONE_TAG, ScheduleTiming
 from flowfabric.core.instants import moment_of
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
 Spans: TypeAlias = tuple[tuple[int, int], ...]
 """The scheduled times that have already run, as sorted ``(first, last)`` ranges.
@@ -39,8 +37,6 @@ def times_after(timing: ScheduleTiming, after: int) -> Iterator[int]:
 
 def _cron_times(timing: ScheduleTiming, after: int) -> Iterator[int]:
     """Yield a cron expression's times in order, starting at or slightly before ``after``."""
-    from cronsim import CronSim  # noqa: PLC0415 - imported lazily: few programs need it
-
     fields, zone = cron_fields(timing.cron), timing.zone
     start = moment_of(after // 1_000, zone)
     if zone is UTC or timing.is_wall_clock:

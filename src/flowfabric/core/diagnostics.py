@@ -4,10 +4,9 @@ A command is masked before it is decided, whoever has sent it. An outcome is mas
 an earlier release may have stored it, and because the names of steps are stored unchanged.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
+from typing import Any, Final, TypeVar, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -17,9 +16,6 @@ from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.predicates import hints_of
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 T = TypeVar("T")
 

@@ -1,7 +1,5 @@
 """Digests of requests and inputs."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

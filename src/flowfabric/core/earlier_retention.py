@@ -4,8 +4,6 @@ These formats stored the date of the next examination, computed from the setting
 its row until retention examines it and gives it a ``RetentionHold``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.core.records import ORDINARY_PERIOD, Execution, FlowProgress, kept_until

@@ -4,16 +4,12 @@ A pattern is an error's text with ``…`` in place of its ids, amounts, times, p
 statuses and hosts stay, because errors that differ in them have different causes and need different remedies.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterable
 from itertools import groupby
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 ELLIPSIS: Final = "…"
 CHARS_COMPARED: Final = 300

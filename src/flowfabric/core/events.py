@@ -4,8 +4,6 @@ Each event belongs to a family, which is a feed that clients can subscribe to. E
 use the public vocabulary, so a feed is simply a filter over this log.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,13 +1,13 @@
 """Matching executions against filters, and computing their search terms and failure groups for indexing."""
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.failing import FailingTry
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
 from flowfabric.core.awaited_runs import with_first_cause
@@ -20,12 +20,7 @@ from flowfabric.core.state import is_paused, is_terminal, public_state
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.util.answer_tokens import CANDIDATE
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from flowfabric.contracts.filters import ExecutionFilter
-    from flowfabric.core.records import Execution
+lazy from flowfabric.core.records import Execution
 
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 FAILING: Final = "failing"

@@ -1,7 +1,5 @@
 """The failures in a flow's graph: which members a failed join depends on, and which make the flow fail."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.contracts.flows import (

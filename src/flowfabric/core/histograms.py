@@ -7,17 +7,13 @@ A month of tallies can hold over a million counts. They are stored packed, so th
 creates no object for each count.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate, zip_longest
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+from typing import Final
 
 _FORMATS: Final = {1: "B", 2: "H", 4: "I", 8: "Q"}
 """The ``struct`` format of an unsigned number, by its size in bytes."""

@@ -6,8 +6,6 @@ flow, the graph is *spilled*: the derived records are stored, and the flow conti
 built step by step.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Human-readable formatting of timestamps and durations."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 

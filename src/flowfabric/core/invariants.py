@@ -5,13 +5,11 @@ violation. The checks depend only on the stored records, not on how they were wr
 bugs in rules and data lost by a store.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -19,7 +17,8 @@ from flowfabric.contracts.budgets import EnforcementMode
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome, WaitpointState
 from flowfabric.core import indexes
-from flowfabric.core.events import Family
+from flowfabric.core.events import Event, Family
+from flowfabric.core.indexes import IndexRow
 from flowfabric.core.records import (
     Admission,
     Budget,
@@ -37,7 +36,9 @@ from flowfabric.core.records import (
     FlowNode,
     FlowProgress,
     JournalRecord,
+    Key,
     KeyReservation,
+    Keyring,
     KindDeclarations,
     Lane,
     Lock,
@@ -50,6 +51,7 @@ from flowfabric.core.records import (
     PendingRelease,
     QuotaPolicy,
     QuotaWindow,
+    Record,
     Reply,
     Schedule,
     Sharing,
@@ -83,13 +85,6 @@ from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import situation_of
 from flowfabric.core.topics import NOTES
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState, LockPhase
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from flowfabric.core.events import Event
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key, Keyring, Record
 
 H = TypeVar("H")
 Finding = tuple[str, str]

@@ -4,12 +4,7 @@ The store adds a write's number when it commits the write, and the worker when t
 the store has every number that the worker has, unless a failover has lost a commit.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.ids import FenceWrites, WriteRanges
+lazy from flowfabric.contracts.ids import FenceWrites, WriteRanges
 
 
 def with_write(ranges: WriteRanges, write: FenceWrites) -> WriteRanges:

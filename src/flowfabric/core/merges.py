@@ -4,24 +4,18 @@ Start times and deadlines need only be close, because relative ones are never eq
 a batch holds the items of many customers.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contracts.executions import TRACE_TAGS
+from flowfabric.contracts.executions import TRACE_TAGS, CreateExecutionArgs
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.filters import digest
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
-from flowfabric.core.records import OverlapUse
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.core.records import Execution
+from flowfabric.core.records import Execution, OverlapUse
 
 MERGED_TAGS_MAX: Final = 512
 MERGED_TAG_CHARS_MAX: Final = 32_768

@@ -4,19 +4,14 @@ An *origin* names the event that creates an execution: a handler's call, a failu
 does not depend on when that happens, nor on a child's number, which concurrent branches may exchange.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import without_marks
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.core.records import Execution
+lazy from flowfabric.contracts.executions import CreateExecutionArgs
+lazy from flowfabric.core.records import Execution
 
 
 def seed_under(execution: Execution, *event: str | int) -> str:

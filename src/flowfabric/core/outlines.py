@@ -4,19 +4,14 @@ An execution has over a hundred fields, and building them takes half the time of
 from the same bytes, and skips the rest. Reading a skipped field raises ``AttributeError``.
 """
 
-from __future__ import annotations
-
+from collections.abc import Container
 from functools import cache
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import Final, TypeAlias, cast
 
 import msgspec
 
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.core.records import Execution, encode_record
-
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from flowfabric.contracts.filters import ExecutionFilter
 
 Outline: TypeAlias = Execution
 """An execution that may lack fields. It is read by the same functions as a whole execution."""

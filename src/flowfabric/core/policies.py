@@ -1,9 +1,7 @@
 """Applying execution policies: retry decisions, backoff, and merging execution and handler policies."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import asdict, replace
 
@@ -15,15 +13,13 @@ from flowfabric.contracts.limits import (
     SAFE_INTEGER_MAX,
 )
 from flowfabric.contracts.policy import (
+    Backoff,
     ExecutionPolicy,
     ExponentialBackoff,
     FixedBackoff,
     RetryPolicy,
 )
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.policy import Backoff
-    from flowfabric.core.records import Execution
+lazy from flowfabric.core.records import Execution
 
 TRANSIENT: Final = "transient"
 """The category of a ``Retry`` that states none."""

@@ -1,7 +1,5 @@
 """The preview of a run's input, which lists, dialogs and the head of the run's page show."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.core.filters import text_prefix

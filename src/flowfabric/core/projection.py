@@ -1,7 +1,5 @@
 """Building the structs that queries return by copying fields of the same name from stored records."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 import msgspec

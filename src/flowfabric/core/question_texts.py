@@ -1,17 +1,13 @@
 """The text of a question about a call, which always shows the arguments that an approval would allow."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Question
+lazy from flowfabric.core.records import Question
 
 ITEM_CHARS: Final = 8
 """The ratio between the length limits for strings and for collections in shortened tool arguments.

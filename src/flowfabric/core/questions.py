@@ -3,23 +3,17 @@
 Escalations and deadlines are computed from the current time, so they need no timer to take effect.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.states import WaitpointState
-from flowfabric.core.records import DiscardedVote
+from flowfabric.core.records import DiscardedVote, Question, Waitpoint
 from flowfabric.util.json_text import exact_text, parse_exact
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from flowfabric.core.records import Question, Waitpoint
 
 DISCARDED_MAX: Final = 100
 """The number of discarded votes that a question keeps. Earlier ones remain among the run's signals."""

@@ -4,18 +4,14 @@ A *rule* is the function that executes a command, and ``@rule`` registers it. A 
 main record, which is loaded first and stores the last request id and outcome for deduplication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, get_args
+from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
 from flowfabric.contracts.base import Command
 from flowfabric.core.records import Execution, Key, decoder_of
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 C = TypeVar("C", bound=Command[Any])
 R = TypeVar("R")

@@ -3,9 +3,8 @@
 A record may be deleted once all its holds have ended. ``core.rules.retention`` adds those of its relatives.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
 
 from flowfabric.contracts.limits import (
     DAY_MS,
@@ -15,22 +14,19 @@ from flowfabric.contracts.limits import (
     RETENTION_MS,
     SAFE_INTEGER_MAX,
 )
-from flowfabric.contracts.retention import Retention, RetentionPeriods
+from flowfabric.contracts.retention import Retention, RetentionPeriod, RetentionPeriods
 from flowfabric.core.instants import shown_duration
 from flowfabric.core.records import (
     FAILED_PERIOD,
     FAILURES,
     NO_PERIOD,
     ORDINARY_PERIOD,
+    Execution,
+    Flow,
+    FlowProgress,
     RetentionHold,
     kept_until,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from flowfabric.contracts.retention import RetentionPeriod
-    from flowfabric.core.records import Execution, Flow, FlowProgress
 
 RECHECK_MS_MIN: Final = 600_000
 RECHECK_MS_MAX: Final = DAY_MS

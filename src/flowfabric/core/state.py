@@ -8,11 +8,9 @@
 - ``TRANSITIONS`` lists every legal transition. The diagram in the documentation is generated from it.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -28,9 +26,7 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.core.instants import shown_time
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Blocker, Execution
+lazy from flowfabric.core.records import Blocker, Execution
 
 BLOCKER_ORDER: Final = {kind: rank for rank, kind in enumerate(BlockerKind)}
 

@@ -5,8 +5,6 @@ trimming or expiring the frames of one mode never affects the others. Entry ids 
 three parts, so merging the parts by id restores the single stream.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -10,20 +10,15 @@ length, so different lists of parts never produce the same message.
 - A waitpoint stores only a digest of its MAC. The token is recomputed from the key when it is read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.states import WaitpointState
-from flowfabric.core.records import Waitpoint
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Keyring, SigningKey
+from flowfabric.core.records import Keyring, SigningKey, Waitpoint
 
 PURPOSE: Final = b"flowfabric/waitpoint/1"
 PERSONAL: Final = "person"

@@ -1,11 +1,8 @@
 """The names of the topics that notices carry between processes."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from flowfabric.core.events import Family
+lazy from flowfabric.core.events import Family
 
 ENDED: Final = "ended/"
 NOTES: Final = "notes"

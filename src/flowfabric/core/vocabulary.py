@@ -1,7 +1,5 @@
 """Enumerations that appear in stored records but not in the public contracts."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -4,13 +4,11 @@ An explanation gives only an execution's first reason. Here each blocker counts,
 behind it, so that no cause hides another. Sleeps, backoff and waits for other executions are no causes.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.explaining import WaitingCause, WaitingReason
+from flowfabric.contracts.explaining import Explanation, WaitingCause, WaitingReason
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain import explanation_of
 from flowfabric.core.explain.blockers import explain_blocker, pause_ending
@@ -22,11 +20,8 @@ from flowfabric.core.explain.workers import (
     explain_missing_worker,
     explain_place_in_queue,
 )
+from flowfabric.core.records import Blocker, Execution
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.explaining import Explanation
-    from flowfabric.core.records import Blocker, Execution
 
 NEEDS_OPERATOR: Final = frozenset(
     {

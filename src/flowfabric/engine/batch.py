@@ -13,18 +13,20 @@ While one batch is being committed the next one fills, so under load commits get
 - A commit whose idle connection turns out to be reset is sent once more (see ``resends``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.core.commands import ClaimCandidateArgs
-from flowfabric.core.records import Execution, Lock, key_for
-from flowfabric.core.work import WorkingSet
+from flowfabric.core.indexes import IndexRow
+from flowfabric.core.records import Execution, Key, Lock, key_for
+from flowfabric.core.work import Envelope, WorkingSet
+from flowfabric.engine.claims.tenants import Rounds
 from flowfabric.engine.commits import affected_by, build_commit
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide, freezes_for, load, run_rule, try_to_decide
@@ -34,21 +36,11 @@ from flowfabric.engine.operations import outbox
 from flowfabric.engine.parked import ParkedCommands, mark_blocked
 from flowfabric.engine.resends import InDoubt, send_commit
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
-from flowfabric.stores.base import Conflict, Held
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims.planner import ClaimPlanner
-    from flowfabric.engine.claims.tenants import Rounds
-    from flowfabric.engine.notifications.notifier import Notifier
-    from flowfabric.engine.observer import Observer
-    from flowfabric.stores.base import Commit, Store
+from flowfabric.stores.base import Commit, Conflict, Held, Store
+lazy from flowfabric.engine.cache import RecordCache
+lazy from flowfabric.engine.claims.planner import ClaimPlanner
+lazy from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.engine.observer import Observer
 
 CONFLICTS_MAX: Final = 64
 """The number of conflicts after which a command fails with ``Contention``."""

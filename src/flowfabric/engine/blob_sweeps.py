@@ -6,29 +6,24 @@ find no reference to it, the first of them at least ``AGE_MS_MIN`` ago. That age
 clock, so the bucket's clock does not matter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.codec import Offload
 from flowfabric.codec.offload import REFERENCE
 from flowfabric.core.records import KEYRING_ID, RECORD_TYPES, Execution, Keyring
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.operations.lists import load_one, load_records
+from flowfabric.stores.base import Store
 from flowfabric.util.threads import ThreadPool
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.codec import Offload
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.interface import AnyEngine
 
 R = TypeVar("R")
 

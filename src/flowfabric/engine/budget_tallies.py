@@ -4,23 +4,18 @@ The sums are saved with the other tallies, so a usage report needs no further wr
 record per budget and day. A process numbers its additions, so a repeated addition is ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.limits import DAY_MS, SAFE_INTEGER_MAX
 from flowfabric.core.commands import AddBudgetTallyArgs
 from flowfabric.core.records import FORGOTTEN, BudgetLedger, Record
 from flowfabric.core.rules.tallies import budget_tally_keys
 from flowfabric.engine.ids import new_uuid4
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.cache import RecordCache
+lazy from flowfabric.engine.cache import RecordCache
 
 HOURS: Final = 24
 BudgetDay: TypeAlias = tuple[str, str, int]

@@ -9,14 +9,13 @@ An execution's commands come in quick succession, mostly from one process, so mo
   ended the wait, it has changed those records too. The same holds for a split record and its shares.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Final, get_origin
+from typing import Final, get_origin
 
 import msgspec
 
@@ -26,10 +25,12 @@ from flowfabric.core.records import (
     ExecutionResult,
     Flow,
     JournalRecord,
+    Key,
     Keyring,
     KindDeclarations,
     Lane,
     Payload,
+    Record,
     key_for,
     kind_of,
     share_keys,
@@ -37,13 +38,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.engine.shares import ConflictTracker
 from flowfabric.engine.sizes import payload_bytes
-from flowfabric.stores.base import ERA, SMALL_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from flowfabric.core.records import Key, Record
-    from flowfabric.stores.base import Commit
+from flowfabric.stores.base import ERA, SMALL_BYTES_MAX, Commit
 
 RECORDS_MAX: Final = 8_192
 SHARED_S: Final = 5.0

@@ -11,8 +11,6 @@ call, or if the caller is ``reading_values``. Other callers may want only a run'
 stay as they are too. An outage while a client encodes is ``CodecUnavailable`` as well.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import inspect
@@ -22,7 +20,7 @@ import re
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack, cast
+from typing import Any, Final, Protocol, TypeVar, Unpack, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -30,8 +28,9 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.codec import Offload, Undecodable, Unencodable
 from flowfabric.codec.errors import WITHHELD
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.branches import SuspendBranchesArgs
-from flowfabric.contracts.declarations import ListDeclarationsArgs
+from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
@@ -61,11 +60,7 @@ from flowfabric.engine.coded_inputs import LISTED_SUBMISSIONS, read_plain_inputs
 from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
 from flowfabric.util.threads import ThreadPool
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.declarations import HandlerDeclaration
-    from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
+lazy from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
 
 R = TypeVar("R")
 C = TypeVar("C")

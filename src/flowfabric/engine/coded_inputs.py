@@ -5,10 +5,9 @@ It also refuses a wrong input that may be merged, which would hold back the item
 replace their input. Likewise, it puts a Celery task's corrected arguments into the task's message.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -23,11 +22,7 @@ from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs
 from flowfabric.core.payloads.celery_messages import ID_TAG, corrected_message
 from flowfabric.core.payloads.declared_inputs import require_fitting_input
 from flowfabric.core.payloads.key_templates import with_filled_templates
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.declarations import HandlerDeclaration
+lazy from flowfabric.contracts.declarations import HandlerDeclaration
 
 C = TypeVar("C")
 

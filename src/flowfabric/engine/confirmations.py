@@ -4,12 +4,7 @@ A commit can be read although its replicas have not confirmed it and its sender 
 command then finds its work done, and must not be acknowledged any sooner than that commit.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from flowfabric.stores.base import RecordStore
+lazy from flowfabric.stores.base import RecordStore
 
 
 async def confirm_reads(store: RecordStore, shard: int = 0) -> None:

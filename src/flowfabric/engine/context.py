@@ -1,28 +1,23 @@
 """The interfaces through which operations use an engine."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from collections.abc import Sequence
+from typing import Any, Protocol, TypeVar
 
 from flowfabric.engine.layers import EntryPoint
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.retention import RetentionPeriods
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims.planner import ClaimPlanner
-    from flowfabric.engine.claims.replies import ClaimReplies
-    from flowfabric.engine.claims.tenants import Rounds
-    from flowfabric.engine.claims.turns import Turns
-    from flowfabric.engine.notifications.notifier import Notifier
-    from flowfabric.engine.observer import Observer
-    from flowfabric.engine.outages import FaultLog
-    from flowfabric.engine.removals import RemovalLimit
-    from flowfabric.engine.tallies import Tallies
-    from flowfabric.stores.base import Durability, Store
+lazy from flowfabric.contracts.base import Command
+lazy from flowfabric.contracts.retention import RetentionPeriods
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.cache import RecordCache
+lazy from flowfabric.engine.claims.planner import ClaimPlanner
+lazy from flowfabric.engine.claims.replies import ClaimReplies
+lazy from flowfabric.engine.claims.tenants import Rounds
+lazy from flowfabric.engine.claims.turns import Turns
+lazy from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.engine.observer import Observer
+lazy from flowfabric.engine.outages import FaultLog
+lazy from flowfabric.engine.removals import RemovalLimit
+lazy from flowfabric.engine.tallies import Tallies
+lazy from flowfabric.stores.base import Durability, Store
 
 R = TypeVar("R")
 

@@ -6,31 +6,24 @@
 - A rule that keeps requesting records without making progress fails with ``Contention``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+import asyncio
+from collections.abc import Collection, Sequence
+from typing import Any, Final
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.check import check
 from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
-from flowfabric.core.registry import RULES, no_reads
+from flowfabric.core.records import Key
+from flowfabric.core.registry import RULES, Latest, no_reads
 from flowfabric.core.rules.shared.fencing import key_of_writes
-from flowfabric.core.work import Missing, Work
+from flowfabric.core.work import Envelope, Missing, Work, WorkingSet
 from flowfabric.engine.commits import apply_rule
 from flowfabric.engine.new_work import SUBMITTING, is_new_work
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Collection, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.records import Key
-    from flowfabric.core.registry import Latest
-    from flowfabric.core.work import Envelope, WorkingSet
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.stores.base import Held, RecordStore
+from flowfabric.stores.base import Held, RecordStore
+lazy from flowfabric.engine.cache import RecordCache
 
 LOADS_MAX: Final = 1_100
 """The maximum number of store loads per batch.

@@ -4,21 +4,15 @@ A transaction that changed a lock's record would stop the holder from ending, so
 outbox. Before a batch commits a request for that lock, it dispatches them, so that none is overtaken.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric.core.indexes import DEFERRED_LOCKS, DUE_LOCK, lock_row
 from flowfabric.core.records import Execution
+from flowfabric.core.work import WorkingSet
 from flowfabric.engine.ids import new_uuid7
 from flowfabric.engine.operations.outbox import Entry
 from flowfabric.engine.sizes import BATCH_MAX
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import WorkingSet
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
 
 
 def defer_requests(working_set: WorkingSet) -> None:

@@ -1,17 +1,12 @@
 """The warning for the due times that a schedule's ``catch_up`` drops. The committing process logs it."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
 from flowfabric.core.instants import moment_of
 from flowfabric.core.rules.schedules.due_times import NO_PROCESS_RUNNING, NO_WORKER
 from flowfabric.util.user_warnings import WarningLog, warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.stores.base import Commit
+lazy from flowfabric.stores.base import Commit
 
 log = logging.getLogger("flowfabric.scanners")
 

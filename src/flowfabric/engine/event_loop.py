@@ -6,18 +6,18 @@ if it had ended, were blocked, or belonged to the parent of a forked process. A 
 checks the loop periodically, and in these cases raises an error that explains the fix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging
 import os
 import time
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Final, Generic, Self, TypeVar
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.engine.codecs import Codecs
@@ -25,12 +25,7 @@ from flowfabric.engine.outages import FaultLog, OutageGuard, current_guard, is_o
 from flowfabric.errors import Unavailable
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import EntryPoint, Layer
+lazy from flowfabric.engine.layers import EntryPoint, Layer
 
 T = TypeVar("T")
 

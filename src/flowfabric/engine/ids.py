@@ -1,7 +1,5 @@
 """Id generation. This is the only module that derives ids from randomness and the clock."""
 
-from __future__ import annotations
-
 import os
 import time
 from binascii import crc_hqx, hexlify

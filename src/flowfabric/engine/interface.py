@@ -1,18 +1,14 @@
 """The engine interface that apps, runs and workers use, whether the engine is local or remote."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Protocol, Unpack
+from typing import Protocol, Unpack
 
 from flowfabric.engine.layers import EntryPoint
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.events import AnyEvent, Family
-    from flowfabric.engine.codecs import Codecs
-    from flowfabric.engine.notifications.notifier import Notifier
-    from flowfabric.engine.operations.events import Feed, FeedOptions
-    from flowfabric.engine.outages import FaultLog
-    from flowfabric.stores.base import Durability
+lazy from flowfabric.contracts.events import AnyEvent, Family
+lazy from flowfabric.engine.codecs import Codecs
+lazy from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.engine.operations.events import Feed, FeedOptions
+lazy from flowfabric.engine.outages import FaultLog
+lazy from flowfabric.stores.base import Durability
 
 
 class Clock(Protocol):

@@ -3,8 +3,6 @@
 A client sends each in its own request, so that it delays no other, and a server interrupts it at shutdown.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.contracts.events import TailEventsArgs

@@ -4,9 +4,7 @@ Every other command may exceed the limit, because memory comes back only when ac
 deleted. The submissions of a running handler are part of accepted work.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import CreateFlowArgs, SubmitFlowArgs
@@ -17,9 +15,7 @@ from flowfabric.core.commands import (
     SubmitOverlappingArgs,
     TickScheduleArgs,
 )
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work, WorkingSet
+lazy from flowfabric.core.work import Work, WorkingSet
 
 SUBMITTING: Final = frozenset(
     {

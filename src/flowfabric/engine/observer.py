@@ -4,12 +4,9 @@ An observer is called on the event loop, so it must be quick and must not raise.
 Without an observer, no timings are reported.
 """
 
-from __future__ import annotations
+from typing import Protocol, runtime_checkable
 
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
-
-if TYPE_CHECKING:
-    from flowfabric.stores.base import Durability
+lazy from flowfabric.stores.base import Durability
 
 
 class Observer(Protocol):

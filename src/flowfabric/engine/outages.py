@@ -4,20 +4,16 @@ An *answer* is a rule's verdict on a command: invalid input, a missing record, a
 an exceeded limit. Every other error, known or not, is an *outage* of the store, the network or a proxy.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from flowfabric import errors
 from flowfabric.codec.errors import Unencodable
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
 
 R = TypeVar("R")
 

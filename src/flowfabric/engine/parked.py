@@ -9,12 +9,11 @@ Such a transaction may stay open for seconds, so these commands wait outside the
 - A command that is still blocked after the store's timeout fails with ``StoreTimeout``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -27,14 +26,10 @@ from flowfabric.core.commands import (
     DeliverMessageArgs,
     QueueByFormatArgs,
 )
+from flowfabric.core.records import Key
 from flowfabric.engine.operations import outbox, waking
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.core.records import Key
-    from flowfabric.engine.decisions import Request
-    from flowfabric.stores.base import Held
+from flowfabric.stores.base import Held
+lazy from flowfabric.engine.decisions import Request
 
 RETRY_S: Final = 0.1
 """The interval at which parked commands return to the queue."""

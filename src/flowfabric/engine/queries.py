@@ -3,19 +3,14 @@
 Queries issued in the same event loop iteration share their store loads. A query never waits for a commit.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from flowfabric.core.work import Missing, Work, WorkingSet
+from flowfabric.contracts.base import Command
+from flowfabric.core.work import Envelope, Missing, Work, WorkingSet
 from flowfabric.engine.decisions import FUTILE_LOADS_MAX, LOADS_MAX, Request, endless_loads
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.cache import RecordCache
 
 
 class Queries:

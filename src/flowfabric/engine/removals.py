@@ -5,16 +5,12 @@ progress together amount to at most one *chunk*. Time is no measure of a chunk: 
 commit, and would shrink the chunks just when the most executions expire.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.engine.sizes import BATCH_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 CHUNK_RECORDS: Final = 1_500
 CHUNK_BYTES: Final = BATCH_BYTES_MAX

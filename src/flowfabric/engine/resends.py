@@ -4,20 +4,14 @@ The first try may have arrived. The same commit cannot apply twice, because it c
 replaces. A command that is decided again could, so it may write only if the first try has provably failed.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
+from flowfabric.core.records import Record
 from flowfabric.core.registry import NOT_IDEMPOTENT
-from flowfabric.stores.base import Conflict, Held
+from flowfabric.stores.base import Change, Commit, Conflict, Held, Loaded, RecordStore
 from flowfabric.stores.connection_faults import is_idle_reset
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Record
-    from flowfabric.stores.base import Change, Commit, Loaded, RecordStore
 
 
 class InDoubt(Exception):

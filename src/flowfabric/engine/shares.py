@@ -4,20 +4,14 @@ The rules are in ``core/rules/shared/shares.py``. The state kept here only affec
 correct, and so is splitting any record or none.
 """
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING, Final, get_args
+from collections.abc import Collection, Iterable
+from typing import Final, get_args
 
-from flowfabric.core.records import EscrowShare, kind_of, share_keys
+from flowfabric.core.records import EscrowShare, Key, Record, kind_of, share_keys
 from flowfabric.core.rules.shared.shares import AnyOwner, Owner, with_shares
 from flowfabric.core.work import Escrow
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from flowfabric.core.records import Key, Record
-    from flowfabric.stores.base import Commit, RecordStore
+lazy from flowfabric.stores.base import Commit, RecordStore
 
 CONTENDED_MAX: Final = 1_024
 """The maximum number of contended records that an engine remembers. Beyond that it starts again."""

@@ -1,17 +1,13 @@
 """Measuring the payload bytes of commands and records, and limiting the size of batches."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from functools import cache
 from types import UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
 
 from flowfabric.contracts.predicates import hints_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 BATCH_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024

@@ -10,14 +10,14 @@
 A process that is killed loses the counts from its last few seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
 from flowfabric.core.commands import AddKindTalliesArgs, SaveTallyArgs
@@ -30,14 +30,9 @@ from flowfabric.core.rules.tallies import kind_tally_keys, sum_by_kind
 from flowfabric.engine.budget_tallies import BudgetTallies
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.observer import ExecutionObserver
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.outages import FaultLog
-    from flowfabric.stores.base import Commit
+lazy from flowfabric.engine.cache import RecordCache
+lazy from flowfabric.engine.outages import FaultLog
+lazy from flowfabric.stores.base import Commit
 
 log = logging.getLogger("flowfabric.engine")
 

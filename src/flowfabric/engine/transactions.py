@@ -4,22 +4,23 @@ Nothing takes effect until that transaction commits, so there are no batches, no
 outbox is left to the background duties. Only the store is awaited, so a sync connection needs no event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets
 import threading
 import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.check import check
+from flowfabric.contracts.declarations import HandlerDeclaration
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.core.commands import NoteJoinedKeyArgs, SubmitOverlappingArgs
@@ -38,16 +39,9 @@ from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.submissions import create_once, has_key
 from flowfabric.engine.removals import RemovalLimit
 from flowfabric.engine.sizes import batch_size
-from flowfabric.stores.base import Conflict
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.declarations import HandlerDeclaration
-    from flowfabric.engine.codecs import Codecs
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Borrowed
+from flowfabric.stores.base import Borrowed, Conflict
+lazy from flowfabric.engine.codecs import Codecs
+lazy from flowfabric.engine.context import Context
 
 R = TypeVar("R")
 

@@ -1,12 +1,10 @@
 """Masking answer tokens and password fields in values, alike for a server's responses and for searches."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
@@ -16,9 +14,7 @@ from flowfabric.core.payloads.payload_schemas import ALIASES, LISTS_ARGUMENTS, O
 from flowfabric.errors import InvalidInput
 from flowfabric.util.answer_tokens import answer_token_spans, has_candidate, note_key_ids, token_start
 from flowfabric.util.redaction import MASK
-
-if TYPE_CHECKING:
-    from flowfabric.engine.layers import EntryPoint
+lazy from flowfabric.engine.layers import EntryPoint
 
 R = TypeVar("R")
 

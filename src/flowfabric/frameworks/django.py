@@ -5,21 +5,25 @@ threads and processes for handlers calls these functions instead. They do nothin
 import Django there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import sys
 import threading
+from collections.abc import Callable
+from datetime import tzinfo
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakSet
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from datetime import tzinfo
+lazy import django
+lazy from asgiref.sync import sync_to_async
+lazy from django import db
+lazy from django.apps import apps
+lazy from django.conf import settings
+lazy from django.utils import timezone, translation
+lazy from django.utils.module_loading import autodiscover_modules
 
 R = TypeVar("R")
 
@@ -56,14 +60,14 @@ def is_django_ready() -> bool:
 def set_up_django() -> None:
     """Set Django up if it is installed and ``DJANGO_SETTINGS_MODULE`` is set, unless that has been done."""
     if os.environ.get("DJANGO_SETTINGS_MODULE") and not is_django_ready() and find_spec("django"):
-        import_module("django").setup()
+        django.setup()
 
 
 def live_settings() -> LiveSettings | None:
     """Return the settings for a pool process, or None if this process has not set Django up."""
     if not is_django_ready():
         return None
-    databases = import_module("django.db").connections.settings
+    databases = db.connections.settings
     names = {alias: database["NAME"] for alias, database in databases.items()}
     backends = {alias: mailer.get("BACKEND") for alias, mailer in _mailers().items()}
     return LiveSettings(names, getattr(_plain_settings(), "EMAIL_BACKEND", None), backends)
@@ -71,12 +75,12 @@ def live_settings() -> LiveSettings | None:
 
 def _plain_settings() -> Any:
     """Return the settings without their proxy, which deprecates ``EMAIL_BACKEND`` since Django 6.1."""
-    return import_module("django.conf").settings._wrapped  # noqa: SLF001 - there is no public way
+    return settings._wrapped  # noqa: SLF001 - there is no public way
 
 
 def _mailers() -> dict[str, Any]:
     """Return the setting ``MAILERS``, which replaces ``EMAIL_BACKEND`` since Django 6.1."""
-    return getattr(_plain_settings(), "MAILERS", {}) if import_module("django").VERSION >= (6, 1) else {}
+    return getattr(_plain_settings(), "MAILERS", {}) if django.VERSION >= (6, 1) else {}
 
 
 def set_up_like_worker(live: LiveSettings) -> None:
@@ -85,12 +89,12 @@ def set_up_like_worker(live: LiveSettings) -> None:
     if not is_django_ready():
         return
     close_connections()
-    databases = import_module("django.db").connections.settings
+    databases = db.connections.settings
     for alias in live.database_names.keys() & databases.keys():
         databases[alias]["NAME"] = live.database_names[alias]
     if live.email_backend not in (None, getattr(_plain_settings(), "EMAIL_BACKEND", None)):
         _plain_settings().EMAIL_BACKEND = live.email_backend
-        vars(import_module("django.conf").settings).pop("EMAIL_BACKEND", None)  # the proxy's cached value
+        vars(settings).pop("EMAIL_BACKEND", None)  # the proxy's cached value
     mailers = _mailers()
     for alias, backend in live.mailer_backends.items():
         if backend not in (None, mailers.get(alias, {}).get("BACKEND")):
@@ -101,8 +105,8 @@ def load_django_project() -> None:
     """Set Django up, and import ``tasks.py`` of each installed app, which registers its handlers."""
     set_up_django()
     if is_django_ready():
-        import_module("django.utils.module_loading").autodiscover_modules("tasks")
-        config = import_module("django.apps").apps.app_configs.get("flowfabric")
+        autodiscover_modules("tasks")
+        config = apps.app_configs.get("flowfabric")
         if hasattr(config, "tasks_imported"):
             config.tasks_imported()
 
@@ -111,7 +115,7 @@ def create_task_backends() -> None:
     """Create the backends in Django's ``TASKS``, so that each connects its app. Django does that lazily."""
     registry = getattr(sys.modules.get("django.apps"), "apps", None)
     if registry is not None and registry.models_ready:
-        framework = "django.tasks" if import_module("django").VERSION >= (6, 0) else "django_tasks"
+        framework = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
         if find_spec(framework):
             import_module(framework).task_backends.all()
 
@@ -120,9 +124,9 @@ def active_locale() -> Locale | None:
     """Return the calling code's locale, or None if this process has not set Django up."""
     if not is_django_ready():
         return None
-    language = import_module("django.utils.translation").get_language()
+    language = translation.get_language()
     # `get_current_timezone` would load the default time zone, which a project need not have.
-    active_zone = import_module("django.utils.timezone")._active  # noqa: SLF001
+    active_zone = timezone._active  # noqa: SLF001
     return Locale(language, getattr(active_zone, "value", None))
 
 
@@ -131,13 +135,11 @@ def activate_locale(locale: Locale | None) -> None:
     if locale is None or (own := active_locale()) is None:
         return
     if locale.language != own.language:
-        translation = import_module("django.utils.translation")
         if locale.language is None:
             translation.deactivate_all()
         else:
             translation.activate(locale.language)
     if locale.time_zone is not own.time_zone:
-        timezone = import_module("django.utils.timezone")
         if locale.time_zone is None:
             timezone.deactivate()
         else:
@@ -161,7 +163,7 @@ def close_connections() -> None:
 def close_pools() -> None:
     """Close psycopg's connection pools before a fork, because the children would share their sockets."""
     if is_django_ready():
-        for connection in import_module("django.db").connections.all():
+        for connection in db.connections.all():
             if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
                 connection.close_pool()
 
@@ -206,7 +208,7 @@ def refresh_shared_connections(run: _Run) -> None:
 def close_async_connections() -> None:
     """Close the connections of the thread of ``sync_to_async``, in a process that runs nothing else."""
     if is_django_ready():
-        asyncio.run(import_module("asgiref.sync").sync_to_async(close_connections)())
+        asyncio.run(sync_to_async(close_connections)())
 
 
 def _idle_connections() -> list[Any]:

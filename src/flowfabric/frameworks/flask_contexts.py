@@ -6,19 +6,16 @@ would share a session, and a retry would commit the rows of the try that failed.
 These functions change nothing in the runs of an app that ``init_app`` has not connected to Flask.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from flask import Flask
 
 from flowfabric.frameworks.flask_sessions import own_app_context, warn_of_held_connection
-
-if TYPE_CHECKING:
-    from flask import Flask
 
 FLASK: Final = "flask"
 

@@ -6,23 +6,20 @@ while the step needs one, and a step's commit does not save a row that the handl
 A session does not tell whether it is connected or what it has flushed, so SQLAlchemy's events note that.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, ref
+
+lazy from flask import Flask
+lazy from sqlalchemy import event, inspect, orm
+lazy from sqlalchemy.orm import Session, SessionTransaction
 
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from flask import Flask
-    from sqlalchemy.orm import Session, SessionTransaction
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -43,8 +40,6 @@ def watch_sessions() -> None:
     """Listen to the events of sessions, if the program uses Flask-SQLAlchemy."""
     if "flask_sqlalchemy" not in sys.modules:
         return
-    from sqlalchemy import event, orm  # noqa: PLC0415 - an optional dependency
-
     listeners: dict[str, Any] = {
         "after_begin": _note_begin,
         "before_flush": _note_flush,
@@ -125,8 +120,6 @@ def _session_in(context: Context, app: Flask) -> Session | None:
 
 def _unsaved(session: Session, among: Iterable[object] | None = None) -> set[Write]:
     """Return a session's unsaved writes, or only those of the rows among some values."""
-    from sqlalchemy import inspect, orm  # noqa: PLC0415 - an optional dependency
-
     transaction = session.get_transaction()
     flushed = () if transaction is None else _flushed.get(transaction, ())
     if among is None:
@@ -138,8 +131,6 @@ def _unsaved(session: Session, among: Iterable[object] | None = None) -> set[Wri
 
 def _unflushed(session: Session, rows: Iterable[Any] | None = None) -> Iterator[Write]:
     """Yield the writes that a flush would send. Reading a row's history loads nothing."""
-    from sqlalchemy import inspect  # noqa: PLC0415 - an optional dependency
-
     deleted = session.deleted
     for row in (*session.new, *session.dirty, *deleted) if rows is None else rows:
         state = inspect(row)
@@ -157,8 +148,6 @@ def _is_own(session: Session) -> bool:
 def _note_begin(session: Session, begun: SessionTransaction, connection: Any) -> None:
     if begun.nested or not _is_own(session) or (transaction := session.get_transaction()) is None:
         return
-    from sqlalchemy import event  # noqa: PLC0415 - an optional dependency
-
     _connected.add(transaction)
     reference = ref(transaction)
 

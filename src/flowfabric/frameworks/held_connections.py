@@ -8,20 +8,18 @@ Nor may a session keep rows past its commit, because a later step would get them
 These functions import neither library.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakSet
 
-from flowfabric.frameworks.django import is_django_ready
+lazy from django.db.backends.signals import connection_created
+lazy from sqlalchemy import event, orm, pool
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from flowfabric.frameworks.django import is_django_ready
 
 _ORM: Final = frozenset({"django.db.models.sql.compiler", "django.db.transaction"})
 """The modules that run the SQL that Django itself writes, which that of ``raw()`` or a receiver is not."""
@@ -102,7 +100,7 @@ def _watch_sqlalchemy() -> None:
         if (held := _current.get()) is not None:
             held.note_checkout(proxy)
 
-    import_module("sqlalchemy.event").listen(import_module("sqlalchemy.pool").Pool, "checkout", note)
+    event.listen(pool.Pool, "checkout", note)
 
 
 @cache
@@ -111,7 +109,7 @@ def _watch_sessions() -> None:
         if (held := _current.get()) is not None:
             held.note_session(session)
 
-    import_module("sqlalchemy.event").listen(import_module("sqlalchemy.orm").Session, "after_begin", note)
+    event.listen(orm.Session, "after_begin", note)
 
 
 @cache
@@ -120,7 +118,7 @@ def _watch_django() -> None:
         if _current.get() is not None and _execute not in connection.execute_wrappers:
             connection.execute_wrappers.insert(0, _execute)  # Django's context manager pops the last one.
 
-    import_module("django.db.backends.signals").connection_created.connect(wrap, weak=False)
+    connection_created.connect(wrap, weak=False)
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: Any, context: dict[str, Any]) -> Any:

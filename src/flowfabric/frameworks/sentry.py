@@ -3,8 +3,6 @@
 These functions do nothing unless the program has imported version 2 or later of Sentry's SDK.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Sending the events that Sentry and OpenTelemetry have buffered, if the program has imported them."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

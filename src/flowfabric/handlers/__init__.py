@@ -1,7 +1,5 @@
 """``Handler``, a registered function with the options of its decorator, and ``BoundCall``, a call of it."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math
@@ -9,7 +7,7 @@ import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -375,7 +373,7 @@ class NamedArguments:
         self.data = data
 
 
-Target: TypeAlias = "Handler[..., R] | BoundCall[R]"
+type Target[R] = Handler[..., R] | BoundCall[R]
 """A handler, or a call of a handler."""
 
 

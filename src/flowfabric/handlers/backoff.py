@@ -1,7 +1,5 @@
 """The check of a ``backoff`` option, for handlers and steps."""
 
-from __future__ import annotations
-
 import warnings
 
 from flowfabric.contracts.policy import ExponentialBackoff

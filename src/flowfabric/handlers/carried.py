@@ -1,14 +1,12 @@
 """Context variables that an app carries from a submitter to the handler, as tags of the execution."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import sys
 from collections.abc import Mapping
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.ids import TagKey
@@ -38,7 +36,7 @@ class Carried:
     compared: bool = True
 
 
-Carry: TypeAlias = "Mapping[str, ContextVar[Any] | Carried]"
+type Carry = Mapping[str, ContextVar[Any] | Carried]
 
 
 class CarriedVariables:

@@ -1,10 +1,8 @@
 """Leaving fields with their default out of an input's digest, so that a class can gain optional fields."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.codec.field_defaults import defaults_of
 from flowfabric.codec.json_form import (
@@ -18,9 +16,7 @@ from flowfabric.codec.type_shapes import Form, Shape, shape_of
 from flowfabric.core.payloads.call_digests import default_checksum
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
 from flowfabric.handlers import BoundCall
-
-if TYPE_CHECKING:
-    from flowfabric.handlers.parameters import Parameters
+from flowfabric.handlers.parameters import Parameters
 
 _CLASS: Final = "\x00class"
 

@@ -1,21 +1,16 @@
 """The parameter defaults that a handler's declaration publishes for the web page's forms."""
 
-from __future__ import annotations
-
 import ast
 import inspect
+from collections.abc import Callable
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import underlying_function
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.handlers.parameters import Parameters
 
 CHARS_MAX: Final = 200
 

@@ -1,7 +1,5 @@
 """Declaring a handler's dependencies. ``worker.runs.dependencies`` opens and closes them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Literal, TypeAlias

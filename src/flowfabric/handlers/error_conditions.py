@@ -1,7 +1,5 @@
 """The lists ``retry_on`` and ``give_up_on``, which name errors by their classes or categories."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterable

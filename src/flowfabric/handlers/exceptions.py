@@ -1,7 +1,5 @@
 """Exceptions with which a handler controls whether and when it is retried."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from flowfabric.util import arguments

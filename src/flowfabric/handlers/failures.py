@@ -1,7 +1,5 @@
 """The descriptions of an execution's end: the input of a failure hook, and ``task.ending``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Generic, Literal, TypeVar

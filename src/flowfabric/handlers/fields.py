@@ -4,15 +4,13 @@ A specifier is a parameter's default or a part of its ``Annotated`` metadata. Th
 without importing them, because they are optional.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import inspect
 import sys
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -23,9 +21,6 @@ from flowfabric.codec.constraints import (
     is_pydantic_field,
 )
 from flowfabric.codec.recorded import EMPTY_FACTORIES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 _EMPTY: Final = inspect.Parameter.empty
 _MSGSPEC_FIELD: Final = type(msgspec.field())

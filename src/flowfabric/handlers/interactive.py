@@ -1,17 +1,13 @@
 """Recognising code that was typed into a notebook or at a prompt, where a handler may be defined again."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from flowfabric.codec.type_caches import clear_type_caches
 from flowfabric.handlers.origins import origin_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _PROMPT_FILE: Final = re.compile(r"<(stdin|python-input|console|timed exec)(-\d+)?>")
 """The file names that Python's prompts, the module ``code`` and IPython's ``%%time`` give to their input."""

@@ -1,9 +1,8 @@
 """Handler options that compute a key from the handler's arguments: ``lock`` and ``quota_key``."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeGuard
+from collections.abc import Callable
+from typing import Any, Final, TypeGuard
 from uuid import UUID
 
 from flowfabric.codec import decode_value
@@ -12,19 +11,15 @@ from flowfabric.contracts.ids import Name, Places
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import NAME_CHARS_MAX, PLACES_MAX
 from flowfabric.errors import InvalidInput
+from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
 from flowfabric.handlers.templates import Template, TemplateKey
 from flowfabric.util.arguments import refusal, require
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.handlers.parameters import Parameters
-
 _FIELD: Final = re.compile(r"(?<!\{)\{(\w+)[\w.]*\}")
 
-KeyCallable: TypeAlias = "Callable[..., str | int | UUID | None]"
-KeyOption: TypeAlias = "Template | KeyCallable"
+type KeyCallable = Callable[..., str | int | UUID | None]
+type KeyOption = Template | KeyCallable
 
 
 class KeyFunction:

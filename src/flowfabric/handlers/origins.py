@@ -1,14 +1,10 @@
 """The source files from which a handler comes, which are the roots of a worker's source digest."""
 
-from __future__ import annotations
-
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from types import CodeType
+from collections.abc import Mapping
+from types import CodeType
+from typing import Any, NamedTuple
 
 
 class SourceFile(NamedTuple):

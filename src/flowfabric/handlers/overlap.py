@@ -1,7 +1,5 @@
 """The values of the ``overlap=`` option."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from typing import Final, Literal, TypeAlias

@@ -5,15 +5,13 @@ see ``core.payloads.input_bindings``. A bound call is stored as an object with t
 ``json+arguments``, which always means arguments by name.
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 from flowfabric.codec import (
     BYTES,
@@ -53,9 +51,7 @@ from flowfabric.handlers.signatures import (
 )
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container, Iterable, Sequence
+lazy from flowfabric.codec.type_schemas import arguments_schema, constrained_schema, input_schema
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -211,8 +207,6 @@ class Parameters:
 
     def schema_of(self, name: str) -> str:
         """Return the JSON Schema of an argument, or an empty string if its annotation cannot be resolved."""
-        from flowfabric.codec.type_schemas import constrained_schema, input_schema  # noqa: PLC0415 - for workers
-
         try:
             constraints = self._constraints_of(name)
             return (
@@ -224,8 +218,6 @@ class Parameters:
     @cached_property
     def signature(self) -> Signature:
         """The binding and the schemas that the handler's declaration publishes."""
-        from flowfabric.codec.type_schemas import arguments_schema  # noqa: PLC0415 - for workers
-
         if self.is_empty:
             return Signature(self.binding, "", "")
         schemas = {name: self.schema_of(name) for name in self.named}

@@ -1,15 +1,14 @@
 """Sorting the sets in an encoded input, so that equal inputs have equal digests. The stored input is kept."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric.codec.json_form import fields_of, split_array, split_object, write_json
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.core.digests import content_digest
 from flowfabric.core.payloads.payload_marks import (
     ARGUMENTS,
@@ -19,9 +18,6 @@ from flowfabric.core.payloads.payload_marks import (
     without_value_labels,
 )
 from flowfabric.handlers import BoundCall
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CreateExecutionArgs
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 

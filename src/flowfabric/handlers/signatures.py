@@ -1,15 +1,11 @@
 """Reading the signatures of handlers and providers."""
 
-from __future__ import annotations
-
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from collections.abc import Callable
+from typing import Any, ClassVar, Final
 
 from flowfabric.codec.type_hints import annotations_of, names_in_function, resolve, without_metadata
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)

@@ -5,16 +5,15 @@ submission by name cannot pass a template, and a fixed name with a parameter's n
 fixed or computed name that is an enumeration's member is what ``str()`` prints, not its value.
 """
 
-from __future__ import annotations
-
 import json
 import string
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from msgspec.structs import replace
@@ -22,21 +21,16 @@ from msgspec.structs import replace
 from flowfabric.codec import Undecodable, Unencodable, encode_message
 from flowfabric.codec.field_defaults import defaults_of
 from flowfabric.codec.json_form import is_pydantic, is_root_model
-from flowfabric.codec.type_shapes import Form, Shape, shape_of
+from flowfabric.codec.type_shapes import Field, Form, Shape, shape_of
 from flowfabric.contracts.ids import Name
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.payloads.key_templates import fill, text_at
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.fields import field_of
+from flowfabric.handlers.parameters import Parameters
 from flowfabric.util.arguments import refusal, require
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.codec.type_shapes import Field
-    from flowfabric.contracts.inputs import InputBinding
-    from flowfabric.handlers.parameters import Parameters
 
 
 @dataclass(frozen=True)

@@ -6,32 +6,27 @@ which then stays open.
 
 # ruff: noqa: SLF001 - neither kind of app offers this to users
 
-from __future__ import annotations
-
 import threading
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from flowfabric import sync
+from flowfabric.app import FlowFabric
 from flowfabric.client.runs import Run
 from flowfabric.client.sync.app_loop import AppLoop
 from flowfabric.client.sync.portal import INSIDE
 from flowfabric.engine.event_loop import running_loop
+from flowfabric.handlers import Handler
 from flowfabric.handlers.dependencies import app_dependencies
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of
 from flowfabric.util.forks import after_fork, is_uwsgi_master, notice_fork
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-    from collections.abc import Callable, Coroutine
-
-    from flowfabric.app import FlowFabric
-    from flowfabric.handlers import Handler
-    from flowfabric.util.user_warnings import WarningLog
-    from flowfabric.worker.extensions import WorkerExtension
+from flowfabric.util.user_warnings import WarningLog
+from flowfabric.worker.extensions import WorkerExtension
 
 T = TypeVar("T")
 SomeRun = TypeVar("SomeRun", bound=Run[Any])

@@ -1,7 +1,5 @@
 """Flask integration: an app that starts on first use, and application contexts for its handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

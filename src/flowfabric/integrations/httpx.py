@@ -1,7 +1,5 @@
 """HTTPX integration: a client that makes the requests of any SDK durable and counts their usage."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, overload
 

@@ -1,7 +1,5 @@
 """HTTPX2 integration: the durable client for SDKs that need ``httpx2`` instead of ``httpx``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, overload
 

@@ -8,8 +8,6 @@ twice, the step continues with a new session, and the old one closes when its ca
 outlasts a call's timeout, an error response and a cancellation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -22,7 +20,7 @@ from contextlib import (
     suppress,
 )
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
+from typing import Any, Final, NoReturn, overload
 
 from mcp import Client, ConnectionClosedError, MCPError, SessionNotFoundError
 from mcp.server import Server
@@ -37,9 +35,7 @@ from flowfabric.task.integration import Integration
 from flowfabric.util.arguments import refusal
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric import sync
+lazy from flowfabric import sync
 
 __all__ = ["MCPTools"]
 

@@ -4,15 +4,17 @@ If a sync function of ``once`` runs on the event loop, its result skips the code
 encode``, with a warning. ``asyncio.to_thread`` avoids that.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sqlite3
 from collections import UserDict
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
+
+lazy from sqlalchemy import ColumnClause
+lazy from sqlalchemy.orm import Session, SessionTransaction
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput, TransactionRequired, UnusableConnection
@@ -28,6 +30,8 @@ from flowfabric.task.calls.database_steps import (
 )
 from flowfabric.util.blocks import transparent_context
 from flowfabric.util.extras import install_advice
+lazy from flowfabric import FlowFabric, SyncTask, Task, sync
+lazy from flowfabric.client.transactions import SyncTransaction, Transaction
 
 try:
     from sqlalchemy import (
@@ -57,14 +61,6 @@ except ImportError as error:
         f"This integration needs SQLAlchemy and greenlet. {install_advice('sqlalchemy')}", name=error.name
     ) from error
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Generator
-
-    from sqlalchemy import ColumnClause
-    from sqlalchemy.orm import Session, SessionTransaction
-
-    from flowfabric import FlowFabric, SyncTask, Task, sync
-    from flowfabric.client.transactions import SyncTransaction, Transaction
 
 __all__ = ["once", "step_table", "within"]
 

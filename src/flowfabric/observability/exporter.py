@@ -1,21 +1,16 @@
 """Exporting Prometheus metrics, either as text for a server route or on a dedicated HTTP listener."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
+from wsgiref.types import StartResponse, WSGIEnvironment
 
+from flowfabric.engine.duties.table import Duty
 from flowfabric.observability.gauges import Readings
 from flowfabric.observability.listener import listening
 from flowfabric.observability.metrics import CONTENT_TYPE, Metrics
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from wsgiref.types import StartResponse, WSGIEnvironment
-
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.engine import Engine
 
 READING_S: Final = 10.0
 """How long a scrape waits for the store before it serves the last known values."""

@@ -7,15 +7,15 @@
 - If the store fails, only its gauges are omitted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
 import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from prometheus_client import CollectorRegistry
 from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
@@ -25,22 +25,15 @@ from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, WorkerRegistration, key_for
 from flowfabric.engine.duties.entries import entries_of
 from flowfabric.engine.duties.periods import current_duties
+from flowfabric.engine.duties.table import Duty
 from flowfabric.engine.operations.demand import count_demand
 from flowfabric.engine.operations.failing import count_left_markers
-from flowfabric.engine.operations.lists import closed_lanes_among, group_of, load_all, members
+from flowfabric.engine.operations.lists import Row, closed_lanes_among, group_of, load_all, members
 from flowfabric.engine.operations.retention_sweeps import SWEEPS
 from flowfabric.engine.operations.route_blockers import can_run
 from flowfabric.observability.metrics import Definition, Names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from prometheus_client import CollectorRegistry
-
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.operations.lists import Row
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.engine import Engine
 
 log = logging.getLogger("flowfabric.metrics")
 

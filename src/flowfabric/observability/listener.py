@@ -1,21 +1,17 @@
 """An HTTP listener in threads of its own, for metrics and health probes. It needs no extra."""
 
-from __future__ import annotations
-
 import socket
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from socketserver import TCPServer, ThreadingMixIn
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
+from wsgiref.types import WSGIApplication
 
 from flowfabric.errors import InvalidInput
 from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from wsgiref.types import WSGIApplication
 
 POLL_S: Final = 0.1
 """The longest time that closing a listener blocks its caller."""

@@ -4,27 +4,22 @@ Libraries log addresses, statements and parameters at ``INFO``, which the app ne
 records are stored from ``WARNING``.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import os
 import re
 import sys
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 from flowfabric.contracts.logs import LOG_MESSAGE_BYTES_MAX
+from flowfabric.handlers import Handler
 from flowfabric.handlers.signatures import underlying_function
 from flowfabric.observability.logs import message_of
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from flowfabric.handlers import Handler
-
-Redaction: TypeAlias = "Callable[[str], str] | logging.Formatter"
+type Redaction = Callable[[str], str] | logging.Formatter
 
 STANDARD_LIBRARY: Final = "<standard library>"
 RELAYS: Final = frozenset({STANDARD_LIBRARY, "flowfabric", "loguru", "structlog"})

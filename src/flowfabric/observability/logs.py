@@ -8,25 +8,19 @@ request id. ``FieldsFilter`` adds these fields to your own logging configuration
   a line that looks like an entry. For FlowFabric's loggers, this holds under any logging configuration.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from types import MappingProxyType
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, Any, Final
 
 from flowfabric.util.escapes import escape_json, escape_line, escape_lines
 from flowfabric.util.redaction import Redactor, mask
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _NONE: Final[Mapping[str, str | int]] = MappingProxyType({})
 _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log_fields", default=_NONE)

@@ -10,13 +10,12 @@
 - Recording a metric never blocks and never fails a command.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import OrderedDict
+from collections.abc import Callable, Collection
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeGuard
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from prometheus_client import (
     CollectorRegistry,
@@ -30,6 +29,7 @@ from prometheus_client import (
 )
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import (
     RecordSpendArgs,
     ReportUsageArgs,
@@ -47,23 +47,16 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.flows import AddEdgesArgs, SetEdgeGroupPolicyArgs, SubmitFlowArgs
 from flowfabric.contracts.ids import minted_at_ms
 from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
-from flowfabric.contracts.leases import ClaimBatchArgs, RenewLeaseArgs
+from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork, RenewLeaseArgs
 from flowfabric.contracts.quotas import (
     AdmissionConcurrencyExceeded,
     AdmissionRateExceeded,
     CheckAdmissionArgs,
 )
 from flowfabric.core.journal.roles import Role
-from flowfabric.engine.layers import Metered
+from flowfabric.engine.layers import EntryPoint, Metered
 from flowfabric.util.user_warnings import LoggedWarning, listeners
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.layers import EntryPoint
-    from flowfabric.stores.base import Durability
+lazy from flowfabric.stores.base import Durability
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 OTHER: Final = "OTHER"

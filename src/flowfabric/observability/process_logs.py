@@ -6,19 +6,15 @@ worker skips that logger's handlers, so that no record is written twice. Likewis
 the logger's filters that the pool process lacks.
 """
 
-from __future__ import annotations
-
 import logging
 import os
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric.observability.logs import EscapedTracebacks, bound, bound_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
 
 _SCALARS: Final = (str, int, float, bool, type(None))
 _FORMATTER: Final = EscapedTracebacks()

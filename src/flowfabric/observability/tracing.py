@@ -14,35 +14,27 @@ trace, on whichever worker and at whatever time it runs.
 - If no tracer provider is configured, spans are discarded and everything else works as usual.
 """
 
-from __future__ import annotations
-
 import os
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from opentelemetry import context, trace
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
-from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
+from opentelemetry.trace import Link, Span, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+lazy from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.limits import TAG_VALUE_CHARS_MAX
-from flowfabric.engine.layers import Traced, outcome_of
+from flowfabric.engine.layers import EntryPoint, Traced, outcome_of
 from flowfabric.util.redaction import mask
 from flowfabric.util.version import installed_version
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from contextlib import AbstractContextManager
-
-    from opentelemetry.trace import Span
-
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.layers import EntryPoint
+lazy from flowfabric.contracts.leases import ClaimedWork
 
 SERVICE: Final = "flowfabric"
 LINKS_MAX: Final = 32
@@ -85,10 +77,6 @@ class Tracing:
         ``OTEL_SERVICE_NAME`` the service name.
         """
         if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-            from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415 - heavy
-                OTLPSpanExporter,
-            )
-
             resource = Resource.create({"service.version": installed_version()})
             # The SDK's default may name the executable, as in `unknown_service:python`.
             if str(resource.attributes["service.name"]).partition(":")[0] == "unknown_service":

@@ -4,19 +4,14 @@ Such a server ignores fields that it does not know, and would create the budget 
 command itself carries a value that it refuses, which also works while old and new servers share an address.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import PER_MARK_MS, CreateBudgetArgs, DeclareBudgetArgs
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
 
 
 def needs_per(command: Command[Any]) -> bool:

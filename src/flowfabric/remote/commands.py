@@ -8,28 +8,22 @@
   half is resent, until the rejected command is alone in its request.
 """
 
-from __future__ import annotations
-
 import asyncio
-from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.packed import MSGPACK, pack
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.event_loop import CUT_OFF, stop_times
 from flowfabric.engine.layers import operation_name
+from flowfabric.remote.connection import Connection
 from flowfabric.remote.problems import error_of
 from flowfabric.remote.version_skew import read_answer
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from contextlib import AbstractContextManager
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.remote.connection import Connection
 
 COMMANDS_MAX: Final = 256
 BYTES_MAX: Final = 1_000_000

@@ -5,17 +5,16 @@
 - A request is retried only if a retry could succeed, and only a limited number of times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
 import re
 import ssl
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import httpx
@@ -27,9 +26,6 @@ from flowfabric.util.forks import close_in_children
 from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 TIMEOUT_S: Final = 60.0
 RETRY_PAUSES_S: Final = (0.1, 0.4, 1.6)

@@ -1,7 +1,5 @@
 """Converting a server's error responses and transport failures to FlowFabric errors."""
 
-from __future__ import annotations
-
 import ssl
 from http import HTTPStatus
 from typing import Any, Final

@@ -3,14 +3,14 @@
 Without a choice, such a server would run every step again.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.bulk import PreviewBulkArgs, StartBulkArgs
 from flowfabric.contracts.executions import JOURNAL_CHOICE, ReplayExecutionArgs
 from flowfabric.contracts.flows import ReplayFlowArgs
@@ -20,12 +20,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
-
-    Send = Callable[[Command[Any]], Awaitable[Any]]
+type Send = Callable[[Command[Any]], Awaitable[Any]]
 
 log = logging.getLogger("flowfabric.remote")
 

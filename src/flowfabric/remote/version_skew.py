@@ -5,8 +5,6 @@ are preserved. Any other value that cannot be decoded is dropped and logged, pro
 collection or a field with a default. An event feed can therefore continue, and a list keeps its other items.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from typing import Any, Final

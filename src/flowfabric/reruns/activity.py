@@ -5,17 +5,16 @@ classified by the object that it awaits. It is busy unless it awaits a ``Task`` 
 handler's asyncio tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Coroutine, Generator, Iterable
 from contextlib import suppress
 from contextvars import Context
 from inspect import CORO_CREATED, getcoroutinestate
 from types import CoroutineType, FrameType
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from flowfabric.reruns.awaits import (
     Framework,
@@ -27,10 +26,6 @@ from flowfabric.reruns.awaits import (
 )
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.blocks import transparent_context
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Coroutine, Generator, Iterable
-
 
 STILL_ITERATIONS: Final = 2
 """The number of event loop iterations without a new callback after which a handler counts as idle."""

@@ -5,22 +5,16 @@ A task is idle only if everything that it awaits is known to be the handler's ow
 work, which at worst keeps the handler on its worker for longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import Context
 from enum import Enum, auto
 from traceback import walk_tb
-from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final, Self
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from contextvars import Context
-    from types import FrameType
+from types import FrameType, FunctionType
+from typing import Any, Final, Self
 
 # ruff: noqa: SLF001 - see the module's docstring
 

@@ -11,37 +11,26 @@ Branches are started by ``asyncio.gather``, ``create_task`` and ``TaskGroup``, a
 - An exception in a branch reaches the code that awaits the branch, never the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
 import zlib
 from abc import abstractmethod
-from collections.abc import Coroutine, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
-from weakref import WeakSet
+from types import FrameType, MappingProxyType
+from typing import Any, Final, Self, TypeVar, cast
+from weakref import WeakSet, ref
 
 from flowfabric.core.journal.roles import shortened
+from flowfabric.errors import InvalidInput
 from flowfabric.reruns.activity import HandlerRun
-from flowfabric.reruns.awaits import context_of, frames_ended_by
+from flowfabric.reruns.awaits import Framework, context_of, frames_ended_by
 from flowfabric.reruns.calls import current_call, engine_code, next_tick
-from flowfabric.reruns.interrupts import is_interrupt
+from flowfabric.reruns.interrupts import Unwinding, is_interrupt
 from flowfabric.util.blocks import transparent_context
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-    from types import FrameType
-    from weakref import ref
-
-    from flowfabric.errors import InvalidInput
-    from flowfabric.reruns.awaits import Framework
-    from flowfabric.reruns.interrupts import Unwinding
-    from flowfabric.reruns.ordering.gate import Gate
-
+lazy from flowfabric.reruns.ordering.gate import Gate
 
 T = TypeVar("T")
 

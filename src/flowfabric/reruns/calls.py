@@ -1,21 +1,16 @@
 """The events that a ``Gate`` puts in order: calls to ``Task`` methods, and the handler's asyncio timers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from flowfabric.core.journal.order import Event, Flag
 from flowfabric.core.journal.roles import key_of_label
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from flowfabric.reruns.awaits import Join
+lazy from flowfabric.reruns.awaits import Join
 
 DELAY_S_MAX: Final = 100 * 365 * 86_400
 """The longest delay that the journal records for a timer. It stands for ``math.inf`` too."""

@@ -6,21 +6,16 @@ A coroutine that an exception or a cancellation leaves behind does not count. A 
 ``task`` is not held back, because each new try would repeat its effects.
 """
 
-from __future__ import annotations
-
 import dis
 import gc
 import sys
 import threading
 import warnings
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final
+from types import CoroutineType, FrameType, TracebackType
+from typing import Any, Final
 
 from flowfabric.reruns.branches import active_branch
 from flowfabric.reruns.calls import current_call
-
-if TYPE_CHECKING:
-    from types import CoroutineType, FrameType
 
 HOOK: Final = "_warn_unawaited_coroutine"
 

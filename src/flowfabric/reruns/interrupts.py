@@ -1,7 +1,5 @@
 """Interrupts, which end a handler run without a result. ``except Exception`` does not catch them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

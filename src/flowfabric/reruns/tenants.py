@@ -1,12 +1,8 @@
 """The tenant of the run whose code is executing, which the submissions of that code inherit."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any, Final
 
 run_tenant: Final[ContextVar[str | None]] = ContextVar("flowfabric_tenant", default=None)
 

@@ -4,16 +4,12 @@ The coroutine gets a context of its own, because a variable that was set since t
 in the caller's asyncio task, to which a dependency's resources may be bound.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from flowfabric.reruns.branches import CoroutineWrapper
 from flowfabric.reruns.sync.contexts import ContextMirror
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
 
 Variables: TypeAlias = dict[ContextVar[Any], Any]
 

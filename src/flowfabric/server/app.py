@@ -6,12 +6,11 @@ its own sessions. This module validates a request's host, origin and parameters 
 a route's function never has to.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
 from starlette.applications import Starlette
@@ -19,11 +18,13 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
 from flowfabric.client.links import PAGE as ANSWER_LINKS
 from flowfabric.contracts.schema import Form
 from flowfabric.errors import Unauthorized
+from flowfabric.server import routing
 from flowfabric.server.auth import ANYONE, NOBODY, Grant
 from flowfabric.server.problems import Problem, Refused, problem_of
 from flowfabric.server.request import GRANT, PERMIT, ApiRequest
@@ -31,14 +32,6 @@ from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
 from flowfabric.server.telemetry import TEMPLATE, TelemetryMiddleware
 from flowfabric.server.ui import WebPage
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from starlette.types import ASGIApp, Receive, Scope, Send
-
-    from flowfabric.server import routing
-
 
 CORS_ALLOW_HEADERS: Final = (
     "content-type",

@@ -7,29 +7,25 @@
 - A waiting or streaming request ends when its token expires or is removed, or when its rights change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac
 import re
 import secrets
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from pathlib import Path
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput, Unauthorized
 from flowfabric.util.textfiles import line_of_table, read_toml, wrong_file
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 TOKEN_PREFIX: Final = "ff_"  # noqa: S105 - only the prefix of every token, not a secret
 TOKEN_BYTES: Final = 32

@@ -5,10 +5,8 @@ only what is known to be secret: answer tokens, which would let the caller answe
 and the password fields of inputs.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -17,9 +15,7 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.core.diagnostics import masked_outcome
 from flowfabric.engine.value_masks import note_signing_keys, without_tokens
 from flowfabric.util.answer_tokens import has_candidate
-
-if TYPE_CHECKING:
-    from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.engine import Engine
 
 R = TypeVar("R")
 

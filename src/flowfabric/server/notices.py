@@ -1,27 +1,22 @@
 """The long polls that wake a remote engine's workers and waiters only for the commits that concern them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re
 import secrets
 from collections import deque
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import reduce
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.core.records import Execution, key_for
+from flowfabric.stores.base import Commit
 from flowfabric.stores.notifications import NO_CHANGE, Notice, digests_of
 from flowfabric.stores.topics import topic_digest, topics_of_commit
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from collections.abc import Set as AbstractSet
-
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.notifications.notifier import Subscription
-    from flowfabric.stores.base import Commit
+lazy from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.notifications.notifier import Subscription
 
 HISTORY_MAX: Final = 64
 """The number of notices that are kept for clients that are between two polls."""

@@ -1,8 +1,7 @@
 """The OpenAPI document, generated from the route table and the contracts."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -23,9 +22,6 @@ from flowfabric.server.routing import (
     Route,
 )
 from flowfabric.util.version import installed_version
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 VERSION: Final = "3.1.0"
 _TEXT: Final = "text/plain"

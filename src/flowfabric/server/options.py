@@ -1,7 +1,5 @@
 """The options that control how a server handles requests."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.errors import InvalidInput

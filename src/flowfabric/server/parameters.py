@@ -3,19 +3,14 @@
 Undeclared or repeated parameters and fields are rejected, as are conflicting values for certain headers.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
 from urllib.parse import parse_qsl
 
 from flowfabric.server.problems import refused
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from flowfabric.server.routing import Route
+from flowfabric.server.routing import Route
 
 SINGLE_HEADERS: Final = frozenset(
     {b"content-type", b"flowfabric-namespace", b"host", b"idempotency-key", b"last-event-id", b"origin"}

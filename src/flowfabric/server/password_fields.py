@@ -4,13 +4,13 @@ A password field is one that a handler's declaration marks as such, as Pydantic 
 Arguments that a Celery task's sender has hidden are treated alike, also in the note with its next message.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Mapping
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.bulk import BulkPreview
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.notes import NotesDocument
@@ -26,12 +26,7 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.core.payloads.celery_messages import ID_TAG, NOTE, shown_notes
 from flowfabric.engine.value_masks import ValueMasks
 from flowfabric.util.redaction import MASK
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.engine import Engine
 
 R = TypeVar("R")
 

@@ -1,7 +1,5 @@
 """The roles that may execute each operation. An operation that is not listed requires ``admin``."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace

@@ -8,19 +8,13 @@ the tenant, because an unbound token could name any namespace.
 Active requests and waiting requests have separate limits, since waiting is cheap but lasts a long time.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from flowfabric.server.auth import Principal
 from flowfabric.server.problems import refused
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.server.auth import Principal
 
 
 class Tenant(msgspec.Struct, frozen=True):

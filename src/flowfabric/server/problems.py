@@ -9,18 +9,14 @@ Python client re-raise the original error.
   message only.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from flowfabric.server.auth import Grant
+lazy from flowfabric.server.auth import Grant
 
 log = logging.getLogger("flowfabric.server")
 

@@ -8,20 +8,16 @@ user, groups or secret header gets 400. Entries are never merged, and a name tha
 only in case is refused, whatever its groups.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.server.auth import User, is_name
 from flowfabric.server.problems import refused
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 SECRET_HEADER: Final = b"x-flowfabric-proxy-secret"
 SECRET_CHARS_MIN: Final = 32

@@ -1,18 +1,14 @@
 """The write test of the readiness check, which is needed because a store can be readable but not writable."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.engine.outages import is_full_for_all
 from flowfabric.stores.base import Commit
-
-if TYPE_CHECKING:
-    from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.engine import Engine
 
 log = logging.getLogger("flowfabric.server")
 

@@ -4,17 +4,18 @@ Checks always run in this order: host and origin, token, role, namespace, parame
 and body types. A command reaches the engine only after all of them pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
 import msgspec
+from starlette.requests import Request
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, parse_any_execution_id, parse_uuid
 from flowfabric.contracts.journal import JournalPage
 from flowfabric.contracts.leases import ClaimedWork
@@ -30,27 +31,19 @@ from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.payloads.call_digests import DIGEST_BYTES
 from flowfabric.core.registry import result_type_of
 from flowfabric.core.work import ComparedRequestId
-from flowfabric.server.auth import Role
+from flowfabric.server.auth import Grant, Principal, Role
 from flowfabric.server.masking import without_secrets
 from flowfabric.server.parameters import check_headers, check_query
 from flowfabric.server.password_fields import without_passwords
 from flowfabric.server.permissions import as_principal, is_read
+from flowfabric.server.permits import Permit
 from flowfabric.server.problems import Problem, Refused, access_ended, refused, report
 from flowfabric.server.request_digests import request_digest
+from flowfabric.server.routing import Route
+from flowfabric.server.service import Service
 from flowfabric.util.json_members import repeated_member, unknown_member
 from flowfabric.util.json_text import parse_exact, require_shallow, without_strings
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from starlette.requests import Request
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.engine import Engine
-    from flowfabric.server.auth import Grant, Principal
-    from flowfabric.server.permits import Permit
-    from flowfabric.server.routing import Route
-    from flowfabric.server.service import Service
+lazy from flowfabric.engine.engine import Engine
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -6,8 +6,6 @@ ciphertext, and may depend on state that the first request has changed.
 Other request ids are not compared: a handler's call must get its first answer in a re-run, whatever it sends.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from contextlib import suppress

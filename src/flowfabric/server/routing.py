@@ -1,22 +1,17 @@
 """The route table, which drives the access middleware, the generated documentation and the tests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
+from starlette.responses import Response
 
 from flowfabric.contracts.schema import Form
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.auth import Role
 from flowfabric.server.permissions import roles_for
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
 
 KIB: Final = 1_024
 BODY_BYTES: Final = 64 * KIB
@@ -24,7 +19,7 @@ SIGNAL_BODY_BYTES: Final = 256 * KIB
 EXECUTION_BODY_BYTES: Final = 1_024 * KIB
 DATA_BODY_BYTES: Final = 4_096 * KIB
 
-Endpoint: TypeAlias = "Callable[[Any], Awaitable[Response]]"
+type Endpoint = Callable[[Any], Awaitable[Response]]
 """A route's function. It takes an ``ApiRequest`` (or a ``PageRequest``) and returns the response."""
 
 

@@ -4,13 +4,12 @@ On shutdown, the server stops accepting connections, interrupts waiting requests
 requests time to finish. Only then is the store closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import Any, ClassVar, Final, cast
 
 import httptools
 import uvicorn
@@ -22,15 +21,11 @@ from flowfabric.server.request import BODY_ARRIVED
 from flowfabric.server.service import Service
 from flowfabric.server.tokens_file import TokensFile
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Generator
-
-    from flowfabric.engine.duties import DutyRunner
-    from flowfabric.engine.engine import Engine
-    from flowfabric.observability.exporter import Exposed
-    from flowfabric.observability.tracing import Tracing
-    from flowfabric.server.settings import Settings
+lazy from flowfabric.engine.duties import DutyRunner
+lazy from flowfabric.engine.engine import Engine
+lazy from flowfabric.observability.exporter import Exposed
+lazy from flowfabric.observability.tracing import Tracing
+lazy from flowfabric.server.settings import Settings
 
 log = logging.getLogger("flowfabric.server")
 

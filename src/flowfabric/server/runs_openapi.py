@@ -1,9 +1,8 @@
 """The OpenAPI document of ``/v1/runs``, typed by handler declarations, for generating clients."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
 from msgspec.structs import replace
@@ -16,11 +15,7 @@ from flowfabric.server.live.runs import RunUpdate
 from flowfabric.server.openapi import describe_route, document_of
 from flowfabric.server.routing import ROUTES
 from flowfabric.server.schema_components import Components
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.client.declarations import Declaration
+lazy from flowfabric.client.declarations import Declaration
 
 PREFIX: Final = "/v1/runs"
 TAG: Final = "runs"

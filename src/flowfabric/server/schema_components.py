@@ -4,19 +4,15 @@ Each schema gets its own copies of its ``$defs``, named after it. Classes of the
 clash, and a class can have defaults in a result but none in an input.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 from flowfabric.contracts.schema import COMPONENTS, Schema
 from flowfabric.core.payloads.payload_schemas import referenced_part
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _ONE_SCHEMA: Final = frozenset({
     "additionalProperties", "contains", "contentSchema", "else", "if", "items", "not", "propertyNames",

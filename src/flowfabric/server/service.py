@@ -1,34 +1,27 @@
 """The state that all requests of a server share: the engine, options, concurrency limits and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import Any, TypeVar
+
+from starlette.types import Scope
 
 from flowfabric.core.topics import EVENTS
 from flowfabric.errors import Unauthorized
-from flowfabric.server.auth import Grant, SignedInUser, Tokens, wall_clock_ms
+from flowfabric.server.auth import Grant, Principal, SignedInUser, TokenEntry, Tokens, wall_clock_ms
 from flowfabric.server.notices import RemoteWorkers, TopicHistory
 from flowfabric.server.options import ServerOptions
 from flowfabric.server.permits import ConcurrencyLimit, Permit, Tenant
 from flowfabric.server.problems import access_ended, refused
 from flowfabric.server.readiness import CommitCheck
 from flowfabric.server.sites import Site
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
-    from typing import Any
-
-    from starlette.types import Scope
-
-    from flowfabric.engine.duties import DutyRunner
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.notifications.notifier import Notifier
-    from flowfabric.observability.exporter import Exposed
-    from flowfabric.observability.tracing import Tracing
-    from flowfabric.server.auth import Principal, TokenEntry
+lazy from flowfabric.engine.duties import DutyRunner
+lazy from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.observability.exporter import Exposed
+lazy from flowfabric.observability.tracing import Tracing
 
 T = TypeVar("T")
 

@@ -1,7 +1,5 @@
 """Reading and validating a server's settings, including its tokens."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

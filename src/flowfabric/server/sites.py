@@ -11,24 +11,19 @@ A request counts as forwarded if it has ``Forwarded``, ``Via``, ``X-Forwarded-*`
 header for the client's address such as ``X-Real-IP``.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote, urlsplit
+
+from starlette.types import Scope
 
 from flowfabric.errors import Unauthorized
 from flowfabric.util.addresses import is_loopback
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from starlette.types import Scope
-
-    from flowfabric.server.options import ServerOptions
+lazy from flowfabric.server.options import ServerOptions
 
 _AUTHORITY: Final = re.compile(r"(?:\[(?P<address>[^\]]+)\]|(?P<name>[^:/@\s]+?)\.?)(?::[0-9]*)?")
 _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)

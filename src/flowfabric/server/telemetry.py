@@ -4,22 +4,18 @@ Every request gets an id, either from the client or newly generated. The id appe
 every log line of the request, so that a response can be traced to its log lines.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import re
 import time
 from collections.abc import Awaitable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from flowfabric.observability.logs import bound
-
-if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
-    from flowfabric.server.service import Service
+lazy from flowfabric.server.service import Service
 
 log = logging.getLogger("flowfabric.access")
 

@@ -1,22 +1,16 @@
 """Reloading the tokens file of a running server. If the file is invalid, the previous tokens stay active."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from flowfabric.errors import InvalidInput
-from flowfabric.server.auth import read_tokens_and_users
+from flowfabric.server.auth import GroupEntry, TokenEntry, Tokens, UserEntry, read_tokens_and_users
 from flowfabric.util.threads import ThreadPool
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from flowfabric.server.auth import GroupEntry, TokenEntry, Tokens, UserEntry
-
-    Entries = tuple[tuple[TokenEntry, ...], tuple[UserEntry | GroupEntry, ...]]
+type Entries = tuple[tuple[TokenEntry, ...], tuple[UserEntry | GroupEntry, ...]]
 
 log = logging.getLogger("flowfabric.server")
 

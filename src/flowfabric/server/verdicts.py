@@ -4,24 +4,25 @@ The engine validates an answer against its schema, but only the handler can run 
 validators. The request therefore waits briefly for the handler, so that the person can correct the answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.client.runs import ENDED
+from flowfabric.contracts.questions import AnswerQuestionArgs
 from flowfabric.contracts.runs import ReadRunArgs
-from flowfabric.contracts.signals import SignalAccepted, SignalEffect
+from flowfabric.contracts.signals import (
+    DeliverSignalArgs,
+    DeliverSignalResult,
+    SendSignalArgs,
+    SignalAccepted,
+    SignalEffect,
+)
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.payloads.payload_schemas import VALIDATED
 from flowfabric.core.topics import execution_topic
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.questions import AnswerQuestionArgs
-    from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult, SendSignalArgs
-    from flowfabric.server.request import ApiRequest
+lazy from flowfabric.server.request import ApiRequest
 
 VERDICT_S: Final = 3.0
 """How long the submission of a form waits for the handler to validate the answer.

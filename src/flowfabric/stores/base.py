@@ -12,24 +12,17 @@ The conformance suite checks these guarantees:
 - A failure raises ``errors.StoreError``. It is never reported as a missing record or an empty result.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Awaitable, Collection, Iterable
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.indexes import ELIGIBLE
-from flowfabric.core.records import decode_record
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection, Iterable
-
-    from flowfabric.core.events import Event, Family, StoredEvent
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key, Record
-    from flowfabric.core.work import Frame, Trim
+from flowfabric.core.indexes import ELIGIBLE, IndexRow
+from flowfabric.core.records import Key, Record, decode_record
+lazy from flowfabric.core.events import Event, Family, StoredEvent
+lazy from flowfabric.core.work import Frame, Trim
 
 SMALL_BYTES_MAX: Final = 8_192
 """The maximum size of a payload that may be prefetched or cached."""

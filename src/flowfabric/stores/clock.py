@@ -8,17 +8,13 @@ briefly jumped forward. Waiting for it to reach the mark would stop everything f
 follows the host's clock again and reports the backward jump.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 STEP_BACK_MS_MAX: Final = 60_000
 SERVER_TIME_MS_MAX: Final = 100

@@ -3,8 +3,6 @@
 Both are marked in an error's ``details``, so that callers get the usual classes and codes.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

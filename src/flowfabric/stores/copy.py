@@ -4,20 +4,15 @@ A fence looks like a later store format, so every release stops at it: a startin
 and one that has it open can no longer commit. ``docs/contributing/store-design.md`` has the states of a copy.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.core.records import Key
 from flowfabric.stores.base import Store
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from flowfabric.core.records import Key
 
 FENCE_MIGRATION: Final = 1_000
 """The number of the migration that stands for a fence in a SQL store. Its checksum is the fence as text."""

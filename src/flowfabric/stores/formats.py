@@ -5,8 +5,6 @@ An upgrade locks out the release that wrote the store, so a command that only re
 are. Writing to them, and opening formats 1 and 2, are refused.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric import errors

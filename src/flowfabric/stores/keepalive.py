@@ -1,7 +1,5 @@
 """TCP keepalive, which lets an idle or listening connection detect that the network has dropped it."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import NamedTuple

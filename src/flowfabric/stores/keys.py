@@ -6,15 +6,11 @@ UUID first and the tag and kind last, they sort by the UUID's timestamp, so the 
 adjacent and few pages change.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.stores.base import split_tag
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 SEPARATOR: Final = "\x1f"
 """The separator between the parts of a stored key.

@@ -7,21 +7,17 @@ namespace. The events of a bulk action's executions have topics of their own, so
 operator actions does not pass over them.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.core.events import UNTRIMMED_FAMILIES, Event, Family, StoredEvent, is_part_of_bulk
 from flowfabric.stores.keys import stored_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
 
 log = logging.getLogger("flowfabric.retention")
 

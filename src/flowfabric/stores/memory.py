@@ -3,26 +3,19 @@
 Records are kept encoded, so callers cannot mutate committed data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 from flowfabric.core.events import Event, Family, StoredEvent
-from flowfabric.core.indexes import TURNS
+from flowfabric.core.indexes import TURNS, IndexRow
 from flowfabric.core.records import Key, encode_record
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import ERA, Commit, Conflict, Durability, Loaded, is_owned, key_order, loaded_row
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.keys import owned_bounds, stored_prefix_bounds
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from flowfabric.core.indexes import IndexRow
 
 
 class MemoryStore:

@@ -5,29 +5,23 @@ long. Any other text means that anything may have changed. Any client of the dat
 read and send notices, so they contain no names or records, and are hints that the store must confirm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
 import secrets
 import struct
 import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Set as AbstractSet
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from flowfabric.core.indexes import ELIGIBLE, KEY_DIGITS, LANES, SEPARATOR, TURNS, WORKER_LEASES
 from flowfabric.core.records import Execution, Payload
-from flowfabric.stores.base import SMALL_BYTES_MAX
+from flowfabric.stores.base import SMALL_BYTES_MAX, Commit
 from flowfabric.stores.topics import topic_digest, topic_digests, topics_of_commit
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Mapping
-    from collections.abc import Set as AbstractSet
-
-    from flowfabric.stores.base import Commit
 
 NAMED_MAX: Final = 16
 """The maximum number of newly claimable executions that a notice lists.

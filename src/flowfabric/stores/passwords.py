@@ -3,8 +3,6 @@
 A password that cannot be fetched is an outage. Errors never quote what the source has returned or raised.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,21 +1,15 @@
 """Functions that read a whole store page by page, with few round trips."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from typing import Any, Final, TypeVar
 
 from flowfabric.core.indexes import NAMES, IndexRow
-from flowfabric.core.records import RunLog, StreamMeta
+from flowfabric.core.records import Key, Record, RunLog, StreamMeta
 from flowfabric.core.streams import stream_keys
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Iterable
-
-    from flowfabric.core.events import StoredEvent
-    from flowfabric.core.records import Key, Record
-    from flowfabric.core.work import Frame
-    from flowfabric.stores.base import Store
+from flowfabric.core.work import Frame
+lazy from flowfabric.core.events import StoredEvent
+lazy from flowfabric.stores.base import Store
 
 T = TypeVar("T")
 

@@ -5,21 +5,15 @@ transition is a single update. Its input and result have separate rows, so that 
 All other index rows are in ``index_row``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
 
 from flowfabric.core import indexes
-from flowfabric.core.records import RECORD_TYPES, Execution, encode_record
+from flowfabric.core.indexes import IndexRow
+from flowfabric.core.records import RECORD_TYPES, Execution, Key, encode_record
+from flowfabric.stores.base import Commit
 from flowfabric.stores.keys import stored_key
 from flowfabric.stores.log import Entry, entries_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key
-    from flowfabric.stores.base import Commit
 
 EXECUTIONS: Final = "ff_execution"
 TABLES: Final = ("record", "large_record", EXECUTIONS)

@@ -1,11 +1,10 @@
 """The topics that a commit affects. Waiters subscribe to topics, and notices carry their digests."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 from zlib import crc32
 
-from flowfabric.core.events import Family
+from flowfabric.core.events import Event, Family
 from flowfabric.core.indexes import WORKER_LANES
 from flowfabric.core.records import (
     ChildGroup,
@@ -33,12 +32,7 @@ from flowfabric.core.topics import (
     journal_topic,
     value_topic,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from flowfabric.core.events import Event
-    from flowfabric.stores.base import Change, Commit
+lazy from flowfabric.stores.base import Change, Commit
 
 _EXECUTION: Final = key_for(Execution, "")
 _WORKER: Final = key_for(WorkerRegistration, "")

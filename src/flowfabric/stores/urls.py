@@ -29,31 +29,30 @@ Valkey, ``valkey://user:password@host:6379/0``, and Redis, with ``redis`` for ``
 On both, ``?password_file=`` names a file that is read at each login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, cast
+from typing import Final, Literal, cast
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of, scheme_only, split_url, unknown_option
 from flowfabric.util.control_characters import refuse_control_characters
-from flowfabric.util.extras import install_advice
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from flowfabric.stores.base import Borrowed, Store
-    from flowfabric.stores.passwords import PasswordFunction, PasswordSource
-    from flowfabric.stores.postgres import PostgresStore
-    from flowfabric.stores.postgres.schema import Migration as PostgresMigration
-    from flowfabric.stores.sqlite.schema import Migration as SqliteMigration
-    from flowfabric.stores.valkey import ValkeyStore
+from flowfabric.util.extras import require_extra
+lazy from flowfabric.stores import postgres, sqlite, valkey
+lazy from flowfabric.stores.base import Borrowed, Store
+lazy from flowfabric.stores.memory import MemoryStore
+lazy from flowfabric.stores.passwords import PasswordFunction, PasswordSource
+lazy from flowfabric.stores.postgres import PostgresStore
+lazy from flowfabric.stores.postgres.parameters import PARAMETERS
+lazy from flowfabric.stores.postgres.schema import Migration as PostgresMigration
+lazy from flowfabric.stores.sqlite import SqliteStore, back_up
+lazy from flowfabric.stores.sqlite.schema import Migration as SqliteMigration
+lazy from flowfabric.stores.valkey import Settings, ValkeyStore
 
 MEMORY: Final = ":memory:"
 POSTGRES_SCHEMES: Final = ("postgresql", "postgres")
@@ -123,8 +122,6 @@ def store_for(url: str, *, upgrade: bool = True, password: PasswordFunction | No
     if not separator:
         raise _invalid_url(url, "must look like sqlite:///work.db")
     if scheme == "memory":
-        from flowfabric.stores.memory import MemoryStore
-
         return MemoryStore()
     if scheme == "sqlite":
         return _sqlite_store(url, rest, upgrade=upgrade)
@@ -229,17 +226,11 @@ async def store_format(url: str, password: PasswordFunction | None = None) -> in
     """
     store, scheme = store_for(url, password=password), scheme_of(url)
     if scheme in VALKEY_SCHEMES:
-        from flowfabric.stores import valkey
-
         return await valkey.store_format(cast("ValkeyStore", store).settings)
     pending: Sequence[SqliteMigration | PostgresMigration]
     if scheme in POSTGRES_SCHEMES:
-        from flowfabric.stores import postgres
-
         formats, pending = postgres.FORMATS, await postgres.pending(cast("PostgresStore", store).settings)
     elif (path := _file_path(url)) is not None and await asyncio.to_thread(Path(path).exists):
-        from flowfabric.stores import sqlite
-
         formats, pending = sqlite.FORMATS, await asyncio.to_thread(sqlite.pending, path)
     else:
         return None
@@ -267,17 +258,11 @@ def _migrations(url: str, password: PasswordFunction | None, *, apply: bool) -> 
     store, scheme = store_for(url, password=password), scheme_of(url)
     migrations: Sequence[SqliteMigration | PostgresMigration] = ()
     if scheme in VALKEY_SCHEMES:
-        from flowfabric.stores import valkey
-
         return asyncio.run((valkey.migrate if apply else valkey.pending)(cast("ValkeyStore", store).settings))
     if scheme in POSTGRES_SCHEMES:
-        from flowfabric.stores import postgres
-
         settings = cast("PostgresStore", store).settings
         migrations = asyncio.run(postgres.migrate(settings) if apply else postgres.pending(settings))
     elif path := _file_path(url):
-        from flowfabric.stores import sqlite
-
         migrations = sqlite.migrate(path) if apply else sqlite.pending(path)
     return tuple(f"{migration.number} {migration.name}" for migration in migrations)
 
@@ -324,8 +309,6 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
     if path is None:
         raise Unavailable("An in-memory store exists only inside its process, so there is nothing to copy.")
     require_store(url)
-    from flowfabric.stores.sqlite import back_up
-
     back_up(path, file, progress)
 
 
@@ -336,8 +319,6 @@ def _file_path(url: str) -> str | None:
 
 
 def _sqlite_store(url: str, rest: str, *, upgrade: bool) -> Store:
-    from flowfabric.stores.sqlite import SqliteStore
-
     path, _, query = rest.partition("?")
     options = _options(url, query, ("durability", "synchronous"))
     synchronous = options.get("synchronous", "FULL").upper()
@@ -352,11 +333,7 @@ def _sqlite_store(url: str, rest: str, *, upgrade: bool) -> Store:
 
 
 def _postgres_store(url: str, password: PasswordFunction | None, *, upgrade: bool) -> Store:
-    try:
-        from flowfabric.stores.postgres import PostgresStore
-        from flowfabric.stores.postgres.parameters import PARAMETERS
-    except ModuleNotFoundError as missing:
-        raise StoreUnusable(f"{missing.name} is not installed. {install_advice('postgres')}") from missing
+    require_extra("postgres", StoreUnusable, "asyncpg")
     parts = _server_url(url)
     options = _options(url, parts.query, POSTGRES_OPTIONS, [*PARAMETERS, *_PRISMA_OPTIONS])
     if "pgbouncer" in options:
@@ -389,10 +366,7 @@ def _postgres_store(url: str, password: PasswordFunction | None, *, upgrade: boo
 
 def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool) -> Store:
     product = _product_of(url)
-    try:
-        from flowfabric.stores.valkey import Settings, ValkeyStore
-    except ModuleNotFoundError as missing:
-        raise StoreUnusable(f"{missing.name} is not installed. {install_advice(product)}") from missing
+    require_extra(product, StoreUnusable, "hiredis")
     parts = _server_url(url)
     has_tls = parts.scheme.startswith(f"{product}s")
     has_sentinels = parts.scheme.endswith("+sentinel")
@@ -470,8 +444,6 @@ def _password_source(
     """Return the source of a password that may change, and refuse a second password beside it."""
     if function is None and "password_file" not in options:
         return None
-    from flowfabric.stores.passwords import PasswordSource
-
     given = {
         "a password in the URL": split_url(url).password or options.get("password"),
         "passfile": options.get("passfile"),

@@ -6,25 +6,16 @@
   pause, since a re-run would pay for the call again.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.core.journal.roles import shortened
-from flowfabric.reruns.branches import current_tries, is_inside_step
+from flowfabric.reruns.branches import Try, current_tries, is_inside_step
 from flowfabric.reruns.calls import current_call
-from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.journal.reserved_blocks import reservations_around
-from flowfabric.task.journal.waits import Wait
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from flowfabric.reruns.branches import Try
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.journal.waits import Waits
+from flowfabric.task.journal.waits import Wait, Waits
 
 
 class Spending:

@@ -1,19 +1,14 @@
 """Tracking the groups of child executions that one handler run has submitted or found in its journal."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterable
+from typing import Any
 
 from flowfabric.contracts.children import (
     ChildGroupEntry,
 )
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.core.journal.roles import Role, role_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from flowfabric.contracts.journal import JournalEntry
 
 
 class Children:

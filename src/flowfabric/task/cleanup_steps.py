@@ -5,23 +5,19 @@ such blocks. This search follows global names and closures from the handler to t
 classes. What it misses is seen at the next wait, or runs without a record (``journal.stopped_cleanup``).
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import sys
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from flowfabric.reruns.lifetimes.blocks import EXIT_METHODS, finally_lines
 from flowfabric.task.step_definitions import definition_of
 from flowfabric.task.stored_errors.imports import code_within
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
 
 FUNCTIONS_MAX: Final = 200
 """The number of functions after which a search gives up."""

@@ -6,16 +6,14 @@ The wrapper is a ``def`` even for an async step, so that the journal key is take
 ``await``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect
 import threading
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, Unpack, overload
+from typing import Any, Final, NoReturn, TypeVar, Unpack, overload
 
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import current_guard
@@ -29,16 +27,12 @@ from flowfabric.task.journal.step_options import NO_OPTIONS, step_options
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.pool_threads import install_pool_hook, pool_refusals
 from flowfabric.task.process_setup import PoolCall
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import ATTRIBUTE, StepDefinition, declared_call, definition_of
 from flowfabric.task.sync import run_declared
 from flowfabric.task.task import start_declared
 from flowfabric.util.arguments import refusal
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from flowfabric.task.options import StepKwargs
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.options import StepKwargs
 
 F = TypeVar("F", bound=Callable[..., Any])
 

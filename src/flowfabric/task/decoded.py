@@ -4,11 +4,10 @@ Such a payload comes from outside, so the first run must let validators and ``__
 payload therefore does not show what that run saw. A type without such code needs no record.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection
+from typing import Any
 
 import msgspec
 
@@ -19,19 +18,15 @@ from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.recorded import runs_own_code, written
 from flowfabric.codec.roundtrip import is_equal, with_zones
 from flowfabric.codec.untyped import with_value_labels
+from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import STATE_COPY_SUFFIX, Role
 from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from flowfabric.contracts.signals import ResumeSignal
-    from flowfabric.handlers.parameters import Parameters
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.handlers.parameters import Parameters
+lazy from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

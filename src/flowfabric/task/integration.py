@@ -3,40 +3,33 @@
 Integrations use this module and the public methods of ``Task``, and do not read the journal themselves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, NoReturn, TypeVar
 
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.roundtrip import is_equal
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.journal.roles import Role
 from flowfabric.engine.event_loop import running_loop
+from flowfabric.handlers.dependencies import Dependency
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
-from flowfabric.task.base import runtime_of
+from flowfabric.task.base import TaskBase, runtime_of
 from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, beside_paid_calls, has_counted
 from flowfabric.task.calls.reservations import REQUESTS
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.text_frames import FRAME_CHARS_MAX, TextFrames
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.failures import ReturnedFailures
+from flowfabric.task.journal.failures import Failure, ReturnedFailures
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.matching.call_values import Opaque
 from flowfabric.task.matching.fingerprints import digest_of, set_purpose
 from flowfabric.task.matching.turns import Turns
 from flowfabric.task.matching.variants import Traits, Variant, Variants
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
-    from contextlib import AbstractAsyncContextManager, AbstractContextManager
-
-    from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.task.base import TaskBase
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.runtime import Runtime
 
 __all__ = [
     "FRAME_CHARS_MAX",

@@ -1,17 +1,13 @@
 """The branches that wait for signals. A restart must not leave one behind with a signal that it has taken."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.reruns.branches import Branch
+lazy from flowfabric.reruns.branches import Branch
 
 
 def is_handler(branch: Branch) -> bool:

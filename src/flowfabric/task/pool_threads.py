@@ -5,22 +5,16 @@ The hook is installed when a process declares its first step, and affects only a
 steps. It stays installed, because tracers wrap the same method.
 """
 
-from __future__ import annotations
-
 import functools
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from flowfabric.errors import InvalidInput
+from flowfabric.reruns.branches import Branch
 from flowfabric.reruns.calls import current_call
-from flowfabric.task.step_definitions import definition_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.task.step_definitions import StepDefinition
+from flowfabric.task.step_definitions import StepDefinition, definition_of
 
 pool_refusals: Final[ContextVar[list[InvalidInput] | None]] = ContextVar(
     "flowfabric_pool_refusals", default=None

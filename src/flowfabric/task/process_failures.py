@@ -4,22 +4,18 @@ A process that cannot start, or cannot import a module that the worker has impor
 call that was meant for it. So the call does not fail, and the worker tries further processes until one loads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
+from collections.abc import Awaitable, Callable
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.engine.outages import QUIET_S
 from flowfabric.task.stored_errors.exceptions import summary
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    _Load = Callable[[], Awaitable[BaseException | None]]
+type _Load = Callable[[], Awaitable[BaseException | None]]
 
 log = logging.getLogger("flowfabric.worker")
 

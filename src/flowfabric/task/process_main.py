@@ -1,7 +1,5 @@
 """The code that runs in a pool process, which serves its worker's calls one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import inspect
@@ -15,7 +13,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from multiprocessing.connection import Connection
 
 from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.frameworks import django
@@ -28,10 +27,6 @@ from flowfabric.task.process_pickling import SentError, dumps
 from flowfabric.task.process_setup import PoolCall, PoolProcess
 from flowfabric.util import platform
 from flowfabric.util.forks import default_signals_in_children
-
-if TYPE_CHECKING:
-    from multiprocessing.connection import Connection
-
 
 POLL_S: Final = 0.2
 """How often to check that a pool process is still alive while it sends no messages.

@@ -1,7 +1,5 @@
 """Pickling of the calls, results and errors that a worker and its pool processes exchange."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import io

@@ -1,16 +1,12 @@
 """The places in a worker's process pool, which limit both its calls and the worker's claims."""
 
-from __future__ import annotations
-
 import asyncio
 import os
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from flowfabric.task.leases.pool_wait import PoolWait
+lazy from flowfabric.task.leases.pool_wait import PoolWait
 
 RESERVED_S: Final = 5.0
 """How long a place is kept for a claimed run that has not asked for it. The run then counts as a step.

@@ -3,16 +3,12 @@
 A spawned process imports the application anew, and so lacks whatever its worker has changed in memory.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.frameworks.django import live_settings, set_up_like_worker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _added: Final[list[Callable[[], None]]] = []
 

@@ -1,21 +1,16 @@
 """The task that a dependency provider gets: the attributes of the running execution, without its calls."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NoReturn
+from datetime import datetime
+from typing import Any, NoReturn
 
 import msgspec
 
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.cron import scheduled_time
 from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT
 from flowfabric.errors import InvalidInput
 from flowfabric.task.task import Task
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from flowfabric.contracts.leases import ClaimedWork
 
 
 class ProviderTask:

@@ -1,14 +1,10 @@
 """The context managers that ``task.reserve`` returns."""
 
-from __future__ import annotations
+from typing import Self
 
-from typing import TYPE_CHECKING, Self
-
+from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.journal.reserved_threads import install_thread_hooks
-
-if TYPE_CHECKING:
-    from flowfabric.task.calls.reservations import ReserveBlock
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 
 class Reservation:

@@ -10,24 +10,19 @@ The suspension is stored exactly as for a handler that is re-run, so the paused 
   the order of their timestamps, as a re-run would.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.frameworks.django import close_connections
+from flowfabric.reruns.activity import WorkerSlot
 from flowfabric.reruns.awaits import State, context_of
 from flowfabric.reruns.lifetimes.cleanups import cleanup_place
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.frameworks.held_connections import HeldConnections
-    from flowfabric.reruns.activity import WorkerSlot
-    from flowfabric.reruns.lifetimes.thread_generators import ThreadGenerators
-    from flowfabric.task.leases.lease import Lease
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.leases.lease import Lease
+from flowfabric.task.runtime import Runtime
+lazy from flowfabric.frameworks.held_connections import HeldConnections
+lazy from flowfabric.reruns.lifetimes.thread_generators import ThreadGenerators
 
 
 class ThreadHoldings(NamedTuple):

@@ -1,23 +1,30 @@
 """The runtime of one handler run: the state behind ``Task``, on which the modules in ``calls`` work."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import sys
 import threading
 import uuid
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from flowfabric import errors
+from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.executions import DelayExecutionArgs
-from flowfabric.contracts.journal import FORMAT_5
+from flowfabric.contracts.journal import FORMAT_5, JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
+from flowfabric.contracts.rounds import NextRound
+from flowfabric.core.journal.roles import JournalKey
 from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.reruns.branches import Branch, Try, is_inside_step
+from flowfabric.handlers import Handler
+from flowfabric.handlers.dependencies import Dependency
+from flowfabric.handlers.failures import Ending
+from flowfabric.reruns.branches import Branch, BranchingRun, Try, is_inside_step
 from flowfabric.reruns.lifetimes.cleanups import is_in_cleanup_step
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.crashed_threads import freeze_thread
@@ -28,6 +35,7 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
+from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
 from flowfabric.task.listeners import Listeners
@@ -35,23 +43,8 @@ from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.matcher import Matcher
 from flowfabric.task.matching.sources import Sources
 from flowfabric.task.state import RunState
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from flowfabric.client.submissions import Submissions
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.contracts.rounds import NextRound
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.handlers.failures import Ending
-    from flowfabric.reruns.branches import BranchingRun
-    from flowfabric.task.journal.deployment import Deployment
-    from flowfabric.task.leases.engine import LeasedEngine
-    from flowfabric.task.processes import ProcessPool
+lazy from flowfabric.task.journal.deployment import Deployment
+lazy from flowfabric.task.processes import ProcessPool
 
 T = TypeVar("T")
 

@@ -8,10 +8,9 @@ A rollback may continue after other executions have changed the state. A run tha
 copies it into the journal before it registers a compensation.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.codec import (
     JSON,
@@ -23,6 +22,7 @@ from flowfabric.codec import (
     encode_value,
     require_size,
 )
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.core.filters import digest
@@ -30,13 +30,7 @@ from flowfabric.core.journal.contract import type_misfit
 from flowfabric.core.journal.roles import STATE_COPY_SUFFIX, Role, call_digest, role_of
 from flowfabric.core.payloads.coded_payloads import CODED
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import Journal
-
+lazy from flowfabric.task.journal.journal import Journal
 
 _ABSENT: Final = "absent"
 

@@ -1,18 +1,14 @@
 """Step definitions, and the resolution of a declared step's call into its plain function and options."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools
 import inspect
+from collections.abc import Callable
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 ATTRIBUTE: Final = "_flowfabric_step"
 """The attribute of a declared step that holds its ``StepDefinition``."""

@@ -1,14 +1,10 @@
 """A manual clock for stores that run inside the test's process."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable
+from typing import Final, Protocol
 
 from flowfabric.stores.base import Store
 from flowfabric.stores.clock import StoreClock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 START_MS: Final = 1_700_000_000_000
 """The default start time of a manual clock, in milliseconds since the epoch."""

@@ -1,23 +1,16 @@
 """The fixtures of the pytest plugin.
 
-pytest loads this module into every test run, so each fixture imports its own dependencies.
+pytest loads this module into every test run, so its imports are lazy.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric import sync
-    from flowfabric.app import FlowFabric
-    from flowfabric.testing.simulation.runner import Simulation, SyncSimulation
-
-# ruff: noqa: PLC0415 - see the module's docstring
+lazy from flowfabric import sync
+lazy from flowfabric.app import FlowFabric
+lazy from flowfabric.testing.simulation.runner import Simulation, SyncSimulation, simulate
 
 
 @pytest.fixture
@@ -29,8 +22,6 @@ def ff_store_url() -> str:
 @pytest.fixture
 def ff_app() -> FlowFabric:
     """Return the app under test, which by default has no handlers. Override this fixture to use your app."""
-    from flowfabric.app import FlowFabric
-
     return FlowFabric("memory://")
 
 
@@ -39,9 +30,6 @@ async def ff_sim(
     ff_app: FlowFabric | sync.FlowFabric, ff_store_url: str
 ) -> AsyncIterator[Simulation | SyncSimulation]:
     """Yield a running simulation of ``ff_app`` on the store under test."""
-    from flowfabric import sync
-    from flowfabric.testing.simulation.runner import simulate
-
     if isinstance(ff_app, sync.FlowFabric):
         with simulate(ff_app, url=ff_store_url) as blocking:
             yield blocking

@@ -6,16 +6,13 @@
 The fixtures need pytest-asyncio. The summary of FlowFabric's warnings does not.
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+
+import pytest
 
 from flowfabric.testing.warning_summary import WarningSummary
 from flowfabric.util.user_warnings import listeners
-
-if TYPE_CHECKING:
-    import pytest
+lazy from flowfabric.testing import fixtures
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -27,6 +24,4 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(summary := WarningSummary(), "flowfabric.warnings")
         listeners.add(summary)
     if find_spec("pytest_asyncio") is not None and not config.pluginmanager.has_plugin("flowfabric.fixtures"):
-        from flowfabric.testing import fixtures  # noqa: PLC0415 - the module needs pytest-asyncio
-
         config.pluginmanager.register(fixtures, "flowfabric.fixtures")

@@ -1,22 +1,17 @@
 """Real runs as tests."""
 
-from __future__ import annotations
-
 import asyncio
+import os
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import sync
+from flowfabric.app import FlowFabric
 from flowfabric.worker.debugging.following import following, latest_attempt
 from flowfabric.worker.debugging.recordings import RecordingError, load_recording, seed_advice
 from flowfabric.worker.runs.dry_run import PATIENCE_S, POLL_S
 from flowfabric.worker.runs.failures import describe
-
-if TYPE_CHECKING:
-    import os
-
-    from flowfabric.app import FlowFabric
 
 _checking: Final = threading.Lock()
 """Held while a recording stands in for an app's engine. The callers may be on several event loops."""

@@ -1,7 +1,5 @@
 """Temporary stores for tests, created alongside any existing data at a URL."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -13,6 +11,8 @@ from urllib.parse import parse_qsl, quote, urlencode
 from flowfabric.errors import StoreError, StoreUnusable
 from flowfabric.stores.urls import POSTGRES_SCHEMES, is_in_memory, is_server, store_for
 from flowfabric.util.addresses import scheme_of, scheme_only
+lazy from flowfabric.stores.postgres.connections import Connections, quoted
+lazy from flowfabric.stores.valkey.cluster import Servers
 
 
 @asynccontextmanager
@@ -58,15 +58,11 @@ async def scratch_url(url: str) -> AsyncIterator[str]:
 
 
 async def _drop_schema(settings: Any) -> None:
-    from flowfabric.stores.postgres.connections import Connections, quoted  # noqa: PLC0415 - needs an optional dependency
-
     async with Connections(settings) as connections:
         await connections.fetch(f"DROP SCHEMA IF EXISTS {quoted(settings.schema)} CASCADE")
 
 
 async def _delete_keys(settings: Any) -> None:
-    from flowfabric.stores.valkey.cluster import Servers  # noqa: PLC0415 - needs an optional dependency
-
     servers = Servers(settings)
     try:
         for server in await servers.primaries():

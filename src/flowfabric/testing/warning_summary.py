@@ -1,15 +1,11 @@
 """The part of the pytest plugin that prints FlowFabric's warnings in the summary."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Generator
+from typing import Any, Final
 
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from flowfabric.util.user_warnings import LoggedWarning
+lazy from flowfabric.util.user_warnings import LoggedWarning
 
 SHOWN_MAX: Final = 10
 """The number of messages that are printed for each code."""

@@ -1,7 +1,5 @@
 """Splitting URLs, describing refused ones without their secrets, and recognising loopback addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from urllib.parse import SplitResult, unquote_plus, urlsplit

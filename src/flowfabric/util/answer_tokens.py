@@ -4,15 +4,11 @@ A waitpoint token is ``<key id>:<64 hexadecimal digits>``, as is a digest such a
 id tells them apart, so a process remembers the ids of the signing keys that it has come across.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from flowfabric.util.unescaping import readings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 ESCAPE_CHARS_MAX: Final = 32
 """The most characters that one character of a key id takes up when it is escaped several times."""

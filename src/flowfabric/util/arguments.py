@@ -3,8 +3,6 @@
 Each error names the argument, its value, and the values that are accepted.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta

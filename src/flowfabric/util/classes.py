@@ -1,7 +1,5 @@
 """Testing the class of a user's value without running its code."""
 
-from __future__ import annotations
-
 import builtins
 from typing import Any, Final, TypeGuard
 

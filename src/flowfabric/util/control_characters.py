@@ -3,8 +3,6 @@ r"""Control characters in settings, which usually come from the backslash of a W
 TOML, YAML, ``.env`` files and Python all read ``"data\flows.db"`` as a name with a form feed.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Discovering the modules of a package, so that they do not have to be listed by hand."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 

@@ -3,8 +3,6 @@
 Escaped text cannot start a new line, move the cursor or change the display order of characters.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

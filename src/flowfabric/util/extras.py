@@ -1,10 +1,22 @@
-"""The advice for a missing extra."""
-
-from __future__ import annotations
+"""Checking that an extra is installed, and the advice if it is not."""
 
 import re
+from importlib import import_module
+lazy from importlib import metadata
 
 from flowfabric.util import platform
+
+
+def require_extra(extra: str, error_type: type[Exception], *libraries: str) -> None:
+    """Import an extra's libraries, or raise ``error_type`` with the command that installs them.
+
+    Call this before the first use of a lazily imported name that needs the extra.
+    """
+    try:
+        for library in libraries:
+            import_module(library)
+    except ModuleNotFoundError as missing:
+        raise error_type(f"{missing.name} is not installed. {install_advice(extra)}") from missing
 
 
 def install_advice(extra: str) -> str:
@@ -12,8 +24,6 @@ def install_advice(extra: str) -> str:
 
     The command names the extra's libraries, because FlowFabric itself is in no package registry.
     """
-    from importlib import metadata  # noqa: PLC0415 - only error messages need it
-
     try:
         requirements = metadata.requires("flowfabric") or []
     except metadata.PackageNotFoundError:

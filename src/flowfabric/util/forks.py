@@ -7,19 +7,15 @@ uWSGI forks without running Python's hooks. Code whose state a hook resets there
 before it uses that state.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _descriptors: Final[dict[int, tuple[int, int]]] = {}
 """The device and inode of each descriptor that children lose. Entries of closed descriptors stay behind."""

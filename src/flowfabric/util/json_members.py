@@ -4,18 +4,14 @@ Decoded without a type, JSON can take thirty times its size. So both checks also
 ``msgspec.Raw``, and then read it in parts.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter
+from collections.abc import Iterable
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _STRING_OR_BRACE: Final = re.compile(rb'"([^"\\]*+(?:\\.[^"\\]*+)*+)"(\s*+:)?|\{(?!\})|\}(?<!\{\})')
 """Matches a string, with its colon if it is a key, or a brace that is not part of ``{}``."""

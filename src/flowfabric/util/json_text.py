@@ -4,8 +4,6 @@ Decoding turns ``1.10`` into ``1.1`` and rounds long decimals. Code that only ca
 to another therefore parses it with ``parse_exact``; only a value's final reader may use floats.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from itertools import accumulate

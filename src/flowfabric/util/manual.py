@@ -3,15 +3,11 @@
 The site's build uses this module too, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 FIRST_PAGE: Final = "essentials"
 

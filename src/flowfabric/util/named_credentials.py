@@ -4,14 +4,10 @@ What follows the name of a credential is a secret, unless it is recognised as a 
 code. A wrong guess therefore tends to hide a word rather than show a secret. Searching takes linear time.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 CREDENTIAL_CHARS_MIN: Final = 8
 """The minimum length that a recognised credential needs in order to be masked wherever else it appears.

@@ -10,10 +10,9 @@ recognised. If the whole name is ``token``, ``auth``, ``credential(s)`` or ``coo
 under 8 characters stay visible.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from flowfabric.util.answer_tokens import answer_token_spans
 from flowfabric.util.named_credentials import (
@@ -24,9 +23,6 @@ from flowfabric.util.named_credentials import (
     normalised,
 )
 from flowfabric.util.unescaping import readings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 __all__ = ["MASK", "Redactor", "is_secret_name", "mask"]
 

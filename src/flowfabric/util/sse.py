@@ -1,13 +1,9 @@
 """The wire format of server-sent events."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 END: Final = "end"
 """The cursor that marks the end of a finished stream."""

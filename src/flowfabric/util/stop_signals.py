@@ -4,19 +4,15 @@ A SIGTERM within a second of the first SIGTERM is ignored. One request to stop o
 supervisor signals every process of a service, and a launcher such as ``uv run`` forwards its own signal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import deque
+from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final
 
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType
 
 DUPLICATE_S: Final = 1.0
 

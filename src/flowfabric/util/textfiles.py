@@ -3,20 +3,16 @@
 They are UTF-8, with or without a byte-order mark. Error messages give the file, the line and the fix.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import re
-import tomllib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, Any, Final
+lazy import tomllib
 
 from flowfabric.errors import InvalidInput
 from flowfabric.util.control_characters import BACKSLASH_ADVICE, refuse_control_characters
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 TOML_BYTES_MAX: Final = 1_024 * 1_024
 _DEEP_KEY: Final = re.compile(

@@ -1,14 +1,11 @@
 """Reading text that was percent-encoded, or escaped for JSON, HTML or ``repr``, without losing positions."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
+from collections.abc import Iterator
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final, NamedTuple
+lazy import html
 
 LAYERS_MAX: Final = 3
 """The number of nested encodings that are undone."""
@@ -61,8 +58,6 @@ def readings(text: str) -> Iterator[Reading]:
 @lru_cache(maxsize=256)
 def _character(escape: str) -> str:
     if escape[0] == "&":
-        import html  # noqa: PLC0415 - its table of entities is large, and rarely needed
-
         return html.unescape(escape)[:1] or " "
     if escape[0] == "%" or escape.count("x") > 1:
         return bytes.fromhex(escape.replace("%", "").replace("\\x", "")).decode(errors="replace")[0]

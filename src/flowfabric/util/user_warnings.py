@@ -5,21 +5,17 @@ Each app has a ``WarningLog``. A warning that arises outside any app's work, as 
 ``Cron``, goes to that of the running simulation, or else to that of the app that was created last.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 from weakref import WeakSet
 
 from flowfabric.util.spelling import similar_names
 from flowfabric.util.warning_codes import PER_RUN, Code
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _logger = logging.getLogger("flowfabric")
 

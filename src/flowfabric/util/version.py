@@ -1,8 +1,6 @@
 """The installed version of FlowFabric."""
 
-from __future__ import annotations
-
-from importlib.metadata import PackageNotFoundError, version
+lazy from importlib.metadata import PackageNotFoundError, version
 
 
 def installed_version() -> str:

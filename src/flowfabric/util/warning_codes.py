@@ -1,7 +1,5 @@
 """The codes of the warnings about a user's code or configuration. A released code never changes."""
 
-from __future__ import annotations
-
 from enum import Enum, unique
 from typing import Final
 

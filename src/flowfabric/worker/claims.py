@@ -1,7 +1,5 @@
 """The state of a worker's claim loop, which the health probes read from other threads."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,17 +1,13 @@
 """The deadline of a worker's shutdown, which covers all its phases."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+from typing import Final
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,14 +1,14 @@
 """Publishing a worker's handler declarations. Failures are logged and never stop the worker."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.codec.type_schemas import schema_of
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     HandlerDeclaration,
@@ -18,18 +18,13 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
 from flowfabric.engine.outages import LOCKED_RETRY_S, FaultLog, is_locked
+from flowfabric.handlers import Handler
 from flowfabric.handlers.defaults import shown_defaults
 from flowfabric.handlers.signatures import underlying_function
 from flowfabric.handlers.templates import TemplateKey
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
+lazy from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,19 +1,14 @@
 """The warning about a worker that a notebook has left running, with an earlier app's handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from flowfabric.worker.claims import ClaimState
+lazy from flowfabric.worker.claims import ClaimState
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -5,25 +5,21 @@ timeout in that queue, behind the slow calls of other runs. So would a store tha
 name before it can reconnect and renew leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
 import socket
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 from flowfabric.engine.outages import current_guard
 from flowfabric.frameworks.sentry import current_scopes, use_scopes
 from flowfabric.util.threads import ThreadPool
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 P = ParamSpec("P")
 R = TypeVar("R")

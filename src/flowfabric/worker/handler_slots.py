@@ -5,25 +5,20 @@ they hold one of the worker's. Claims are narrowed to what fits, and to the hand
 so no run is claimed only to wait on the worker, except those that are prefetched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from contextvars import Context
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.leases import ClaimBatchArgs
+from flowfabric.handlers import Handler
+from flowfabric.worker.prefetch import Prefetch
 from flowfabric.worker.slots import Slots
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from flowfabric.contracts.leases import ClaimBatchArgs
-    from flowfabric.handlers import Handler
-    from flowfabric.worker.prefetch import Prefetch
 
 
 class HandlerSlots:

@@ -5,27 +5,21 @@ worker that cannot claim is unhealthy only while the store answers its other com
 new password, so a worker whose logins are refused is unhealthy too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
+from wsgiref.types import StartResponse, WSGIEnvironment
 
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import Unauthorized
 from flowfabric.observability.listener import listening
+from flowfabric.stores.base import Commit
 from flowfabric.stores.connection_faults import is_refused_login
-from flowfabric.worker.claims import STUCK
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-    from wsgiref.types import StartResponse, WSGIEnvironment
-
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.stores.base import Commit
-    from flowfabric.worker.claims import ClaimState
+from flowfabric.worker.claims import STUCK, ClaimState
+lazy from flowfabric.engine.interface import AnyEngine
 
 TICK_S_MAX: Final = 0.25
 ANSWER_S_MAX: Final = 5.0

@@ -4,27 +4,21 @@ Handlers keep running while the store is unreachable. An expired lease remains v
 takes over the execution. After that, the next renewal is refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.leases import LeaseRenewed
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.leases import ClaimedWork, LeaseRenewed
 from flowfabric.engine.outages import is_outage
 from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import HELD_AT_RENEWAL_S
 from flowfabric.task.leases.pool_wait import PoolWait
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.task.leases.outages import Outage
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.task.leases.outages import Outage
 
 log = logging.getLogger("flowfabric.worker")
 

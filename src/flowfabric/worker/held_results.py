@@ -3,8 +3,6 @@
 A small pool ends its runs one by one, and a commit for each of them costs more than a short run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 from typing import Final

@@ -9,18 +9,14 @@ finish, the suspect execution goes back to the queue for a while, where a freshl
 claim it. Isolation ends after one minute, and this limit doubles with each further crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import insort
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
-
-if TYPE_CHECKING:
-    from flowfabric.task.leases.lease import Lease
-    from flowfabric.worker.slots import Slots
+lazy from flowfabric.task.leases.lease import Lease
+lazy from flowfabric.worker.slots import Slots
 
 ALONE_S: Final = 60.0
 """How long an execution runs in isolation after two workers in a row have crashed while running it."""

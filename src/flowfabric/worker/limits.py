@@ -1,7 +1,5 @@
 """The limits at which a worker stops, so that its supervisor replaces it with a fresh process."""
 
-from __future__ import annotations
-
 import sys
 
 from flowfabric.util.platform import resident_bytes

@@ -5,12 +5,11 @@ the handler of last resort, and would miss the loggers that do not propagate. Th
 sees a record as the application's filters have left it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
+from collections.abc import Callable
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.engine.outages import current_guard
 from flowfabric.reruns.branches import Branch, active_branch
@@ -18,9 +17,6 @@ from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.loop.hooks import executor_caller
 from flowfabric.reruns.sync.contexts import THREADS_INHERIT_CONTEXT, is_in_inherited_context
 from flowfabric.task.leases.engine import LeasedEngine
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _lock: Final = threading.Lock()
 _users: Final[set[object]] = set()

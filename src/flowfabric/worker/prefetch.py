@@ -8,22 +8,16 @@ The store cannot tell such a run from one that has started. So only runs wait he
 difference; see ``may_wait``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Mapping
+from contextvars import Context
+from typing import Any, Final, NamedTuple, Protocol
 
-from flowfabric.task.leases.lease import FRESH_S, Stop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from contextvars import Context
-
-    from flowfabric.contracts.policy import ExecutionPolicy
-    from flowfabric.handlers import Handler
-    from flowfabric.task.leases.lease import Lease
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.handlers import Handler
+from flowfabric.task.leases.lease import FRESH_S, Lease, Stop
 
 RECENT_S: Final = 0.05
 RUNS_PER_PROCESS: Final = 3

@@ -3,27 +3,26 @@
 The registry is informational. If updating it fails, the worker logs that, keeps working and retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric.client.declared_settings import Declaration, Renewals
-from flowfabric.contracts.workers import DeregisterWorkerArgs, HeartbeatWorkerArgs, WorkerNotRegistered
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.workers import (
+    DeregisterWorkerArgs,
+    HeartbeatWorkerArgs,
+    RegisterWorkerArgs,
+    WorkerNotRegistered,
+)
 from flowfabric.core.topics import DUTY_RANKS
 from flowfabric.engine.outages import LOCKED_RETRY_S
+from flowfabric.handlers import Handler
 from flowfabric.worker.declarations import Publisher
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.workers import RegisterWorkerArgs
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
+lazy from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric.worker")
 

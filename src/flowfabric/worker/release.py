@@ -8,8 +8,6 @@ server and ``flowfabric check`` get the same digest.
 The *release* also changes with every new copy of a loaded file, which may come with other settings or data.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import os
@@ -19,16 +17,14 @@ import site
 import sys
 import sysconfig
 import zlib
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.origins import SourceFile
+lazy from flowfabric.handlers import Handler
+lazy from flowfabric.handlers.origins import SourceFile
 
 _IMPORT: Final = re.compile(r"""from +(\w+)[\w.]* +import|import(?: +|\w+\(\s*f?["'])([\w., ]+)""")
 """An import statement, or a call such as ``import_module("plugins.mail")``."""

@@ -1,20 +1,15 @@
 """Stopping a worker on SIGTERM and SIGINT."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
+import signal
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.util import platform
 from flowfabric.util.stop_signals import handle_stop_signals
-
-if TYPE_CHECKING:
-    import signal
-    from collections.abc import Iterator
-
-    from flowfabric.worker.worker import Worker
+lazy from flowfabric.worker.worker import Worker
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -4,18 +4,14 @@ While a handler waits for other executions, it lends out its slot, because those
 this worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 LENT_MAX: Final = 10_000
 """The maximum number of handlers per worker that may be waiting for other executions.

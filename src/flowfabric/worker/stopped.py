@@ -1,17 +1,13 @@
 """Releasing the quota slot and the lock of a stopped handler once its threads have ended too."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
-
-if TYPE_CHECKING:
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.task.leases.lease import Lease
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.task.leases.lease import Lease
 
 log = logging.getLogger("flowfabric.worker")
 

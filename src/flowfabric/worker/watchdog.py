@@ -10,8 +10,6 @@ The thread gives up after 15 minutes. Code that blocks for longer is probably st
 execution that this worker holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -19,24 +17,19 @@ import sys
 import threading
 import time
 import traceback
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from itertools import pairwise, takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from types import FrameType
+from typing import Any, Final
 
 from flowfabric.task.calls.tries import step_on_stack
 from flowfabric.util.user_warnings import WarningLog, current_log, warn
 from flowfabric.util.warning_codes import Code
-from flowfabric.worker.heartbeat import renew
+from flowfabric.worker.heartbeat import Heartbeat, renew
 from flowfabric.worker.release import is_installed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractAsyncContextManager
-    from types import FrameType
-
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.worker.heartbeat import Heartbeat
+lazy from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -52,7 +45,7 @@ _OWN_FOLDER: Final = f"{Path(__file__).parents[1]}{os.sep}"
 _LOOP_FILES: Final = (asyncio.events.__file__, asyncio.runners.__file__)
 """The files of the frames that run a callback of the event loop: that of asyncio, or any other."""
 
-OpenEngine: TypeAlias = "Callable[[], AbstractAsyncContextManager[AnyEngine]]"
+type OpenEngine = Callable[[], AbstractAsyncContextManager[AnyEngine]]
 
 
 class Watchdog:

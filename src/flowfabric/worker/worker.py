@@ -5,24 +5,24 @@ claiming, gives running handlers time to finish, and returns the remaining execu
 another worker can continue them immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 import socket
 import time
 from collections import Counter
-from contextlib import AsyncExitStack, ExitStack, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
+from types import MappingProxyType, TracebackType
+from typing import Annotated, Any, Final, Protocol, Self
 
 import msgspec
 from msgspec import Meta
 
 from flowfabric import errors
+from flowfabric.client.declared_settings import Declaration
 from flowfabric.contracts.check import check
 from flowfabric.contracts.journal import EDITION
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
@@ -37,6 +37,10 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.engine.outages import OUTDATED
+from flowfabric.handlers import Handler
+from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.handlers.dependencies import Dependency
+from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.reruns.lifetimes.unwinding import AWAITED_S
 from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
@@ -50,7 +54,7 @@ from flowfabric.worker.claims import STUCK, ClaimState, EmptyQueues
 from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.earlier_workers import listed_in_session, warn_of_earlier_worker
 from flowfabric.worker.executor import install_executor
-from flowfabric.worker.extensions import WorkerParts
+from flowfabric.worker.extensions import WorkerParts, WorkerService
 from flowfabric.worker.handler_slots import HandlerSlots
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.held_results import HeldResults
@@ -58,6 +62,7 @@ from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.lifetime import IdleWatch, stop_at_time
 from flowfabric.worker.limits import Limits
 from flowfabric.worker.prefetch import Prefetch, Starter, prefetches_for
+from flowfabric.worker.preloading import preload_modules
 from flowfabric.worker.registration import Registration
 from flowfabric.worker.release import release_of, source_digest_of, with_revisions
 from flowfabric.worker.runs.residents import CacheLimits
@@ -65,21 +70,10 @@ from flowfabric.worker.runs.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
 from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from contextlib import AbstractContextManager
-    from types import TracebackType
-    from typing import Any
-
-    from flowfabric.client.declared_settings import Declaration
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.notifications.notifier import Subscription
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.carried import CarriedVariables
-    from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.observability.log_policy import LogPolicy
-    from flowfabric.worker.extensions import WorkerService
+lazy from flowfabric.engine.blob_sweeps import sweep_daily
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.notifications.notifier import Subscription
+lazy from flowfabric.worker.health import Health
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -402,6 +396,7 @@ class Worker:
             self._runner.warnings.applied(),
             listed_in_session(self._session_source, self._handlers, self._claims),
         ):
+            preload_modules()
             install_executor()
             async with await self._start_services():
                 await self._work()
@@ -422,8 +417,6 @@ class Worker:
         if self._probes is None:
             probes = ExitStack()
             if self.options.health_listen is not None:
-                from flowfabric.worker.health import Health  # noqa: PLC0415 - imports an HTTP server
-
                 lease_s = self.options.lease_ttl_ms / 1_000
                 write = self._registration.test_store
                 health = Health(self._engine, self._claims, lease_s, write, self._claim_obstacle)
@@ -443,8 +436,6 @@ class Worker:
         chores = [asyncio.create_task(self._watch_slots(), name="flowfabric slots")]
         chores += self._watch_lifetime(started_at)
         if self._sweeps_blobs and self._engine.codecs is not None:
-            from flowfabric.engine.blob_sweeps import sweep_daily  # noqa: PLC0415 - imports all rules
-
             chores.append(asyncio.create_task(sweep_daily(self._engine)))
         self._watchdog.start()
         isolation_here().workers.add(self._slots)

@@ -18,7 +18,7 @@ APP = "from flowfabric import FlowFabric\nff = FlowFabric()\n"
 @pytest.fixture(autouse=True)
 def _leave_this_process_as_it_was(monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr("flowfabric.observability.logs.configure_logging", lambda *_: None)
+    monkeypatch.setattr("flowfabric.cli.verbs.dev.configure_logging", lambda *_: None)
     yield
     sys.modules.pop("tried", None)
 

@@ -39,7 +39,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[str]:
             return None
 
     monkeypatch.setattr("flowfabric.cli.verbs.server.DutyRunner", DutyRunner)
-    monkeypatch.setattr("flowfabric.server.runner.make_server", lambda *_: Served())
+    monkeypatch.setattr("flowfabric.cli.verbs.server.make_server", lambda *_: Served())
     return names
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from flowfabric import sync
 from tests.project.docs.pages import blocks
+from tests.project.environments import core_environment
 from tests.project.tree import ROOT
 from tests.server.threaded import served_from_a_thread
 from tests.support.ports import free_port
@@ -84,6 +85,18 @@ def test_typing_the_readmes_commands_gives_a_durable_result(tmp_path, shell):
     shell.type(f'export PATH="{target}/bin:$PATH" PYTHONPATH="{target}"')
     shell.follow([app, working])
     assert (tmp_path / "flowfabric.db").exists()
+
+
+@pytest.mark.parametrize("mode", ["normal", "all"])
+def test_the_wheel_runs_the_readmes_example_without_extras(tmp_path, shell, mode):
+    programs = core_environment(tmp_path / "environment")
+    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path]
+    subprocess.run(build, check=True, cwd=ROOT)
+    pip = [sys.executable, "-m", "pip", "--python", programs / "python"]
+    subprocess.run([*pip, "install", "--no-index", *tmp_path.glob("*.whl")], check=True)
+    shell.type(f'export PATH="{programs}:$PATH" PYTHONPATH= PYTHON_LAZY_IMPORTS={mode}')
+    shell.follow(blocks(ROOT / "README.md", "console", "python")[1:3])
+    assert "pip install" in shell.type("flowfabric server")[0]
 
 
 def test_the_tutorial_charges_once_although_its_worker_is_killed(tmp_path, shell):

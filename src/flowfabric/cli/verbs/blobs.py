@@ -1,8 +1,6 @@
 """The ``sweep-blobs`` subcommand, which removes the blobs that no record refers to."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from msgspec.structs import asdict
 
@@ -10,13 +8,9 @@ from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_result
 from flowfabric.cli.session import open_engine, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
+from flowfabric.codec import Offload
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.engine.engine import Engine
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.codec import Offload
 
 
 def sweep_blobs(arguments: Namespace) -> int:

@@ -1,9 +1,9 @@
 """The ``budget`` and ``quota`` subcommands."""
 
-from __future__ import annotations
-
+from argparse import Namespace
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 from msgspec.structs import asdict
 
@@ -22,7 +22,7 @@ from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.unknown_names import dimensions_of, warn_of_unknown
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.client.budgets import Budget, Quota, budget_creation, quota_creation
-from flowfabric.contracts.budgets import BudgetCreated, HoldBudgetArgs, ResetBudgetArgs
+from flowfabric.contracts.budgets import BudgetCreated, BudgetStatus, HoldBudgetArgs, ResetBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.contracts.quotas import (
     ListQuotaKeysArgs,
@@ -35,13 +35,7 @@ from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import BudgetNotFound, QuotaPolicyNotFound
 
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Callable, Coroutine
-
-    from flowfabric.contracts.budgets import BudgetStatus
-
-Action: TypeAlias = "Callable[[Namespace], Coroutine[Any, Any, int]]"
+type Action = Callable[[Namespace], Coroutine[Any, Any, int]]
 
 DIMENSION_HEADERS: Final = ("DIMENSION", "USED", "SOFT", "HARD", "RESERVED")
 

@@ -3,34 +3,28 @@
 A worker with that code would hold them back or, without strictness and versions, repeat their steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
+from argparse import Namespace
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, redirect_stdout
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from flowfabric.app import FlowFabric
 from flowfabric.cli.exits import OK, REFUSED
 from flowfabric.cli.output import print_note, print_result, printable
 from flowfabric.cli.session import open_engine, pages, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.filters import ExecutionFilter
-from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.reads import ExecutionSummary, ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.duties import without_duties
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.release import source_digest_of
 from flowfabric.worker.runs.dry_run import DryRunner, Finding, reading_from, unlogged_outcomes
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import AsyncIterator
-
-    from flowfabric.app import FlowFabric
-    from flowfabric.contracts.reads import ExecutionSummary
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 CONCURRENCY: Final = 16
 

@@ -1,17 +1,12 @@
 """The ``copy`` subcommand, which copies a store."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import end_progress, print_note, print_progress, print_result
 from flowfabric.cli.session import password_of
 from flowfabric.copying.procedure import Side, copy_store, lift_fence
 from flowfabric.stores.copy import Role
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 async def copy(arguments: Namespace) -> int:

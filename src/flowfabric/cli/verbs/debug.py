@@ -3,17 +3,18 @@
 An execution in a store is first read into a recording, and the store is closed before the handler is called.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys
 import traceback
+from argparse import Namespace
+from collections.abc import Iterator
 from contextlib import nullcontext, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
+from flowfabric.app import FlowFabric
 from flowfabric.cli.debugger import open_debugger
 from flowfabric.cli.exits import OK, REFUSED, USAGE, UsageError
 from flowfabric.cli.output import print_note, print_result, printable
@@ -24,6 +25,7 @@ from flowfabric.contracts.states import state_word
 from flowfabric.engine.duties import without_duties
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.util.redaction import mask
+from flowfabric.worker.debugging.attempts import LatestAttempt
 from flowfabric.worker.debugging.following import Stop, following, latest_attempt
 from flowfabric.worker.debugging.outcomes import CallOutcome, Outcomes, payload_text
 from flowfabric.worker.debugging.recordings import (
@@ -35,13 +37,6 @@ from flowfabric.worker.debugging.recordings import (
     seed_advice,
 )
 from flowfabric.worker.runs.failures import describe
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Iterator
-
-    from flowfabric.app import FlowFabric
-    from flowfabric.worker.debugging.attempts import LatestAttempt
 
 LINE_CHARS_MAX: Final = 1_000
 _WORKER_FRAME: Final = re.compile(

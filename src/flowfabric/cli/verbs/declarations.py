@@ -1,9 +1,7 @@
 """The ``declarations`` subcommand, for the handler declarations that workers publish."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 import msgspec
 
@@ -14,9 +12,6 @@ from flowfabric.client.declarations import Declaration, declaration_view, read_d
 from flowfabric.client.run_calls import Sender
 from flowfabric.contracts.declarations import DeleteDeclarationsArgs
 from flowfabric.errors import NotFound
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 def manage_declarations(arguments: Namespace) -> int:

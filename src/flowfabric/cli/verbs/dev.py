@@ -1,16 +1,16 @@
 """The ``init`` and ``dev`` subcommands: creating a starter app, and running an app with automatic reload."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
+from argparse import Namespace
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Final
+from types import ModuleType
+from typing import Final
 
 from flowfabric.cli.exits import REFUSED, UsageError
 from flowfabric.cli.output import print_result
@@ -23,15 +23,12 @@ from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
 from flowfabric.settings import variable
+from flowfabric.stores.base import Store
 from flowfabric.stores.urls import is_in_memory, is_server, store_for, unless_own_password
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from types import ModuleType
-
-    from flowfabric.server.settings import Settings
-    from flowfabric.stores.base import Store
+lazy from flowfabric.observability.logs import configure_logging
+lazy from flowfabric.server.runner import make_server
+lazy from flowfabric.server.settings import Settings
 
 PORTS_TRIED: Final = 20
 
@@ -79,8 +76,6 @@ def dev(arguments: Namespace) -> int:
 
     The server runs in this process, so the web page stays up while the app's code is broken.
     """
-    from flowfabric.observability.logs import configure_logging
-
     settings = settings_of(arguments)
     configure_logging(settings.log_format, settings.log_level if variable("FF_LOG_LEVEL") else "warning")
     folder, module_name, attribute = _locate(arguments.app)
@@ -174,8 +169,6 @@ async def _serve(
     worker: ReloadingWorker,
     announce: Callable[[], int],
 ) -> None:
-    from flowfabric.server.runner import make_server
-
     async with Engine(store) as engine:
         await seed_signing_key(engine)
         # Unless periods are stored, the server leaves old executions to the worker, which has the app's

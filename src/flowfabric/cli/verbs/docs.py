@@ -1,18 +1,14 @@
 """The command that lists, prints and searches the manual."""
 
-from __future__ import annotations
-
 import re
+from argparse import Namespace
+from collections.abc import Iterable
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_each, print_note, print_result
 from flowfabric.util.manual import FIRST_PAGE, Page, manual_pages
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Iterable
 
 PASSAGES_MAX: Final = 30
 """A search of the whole manual prints this many passages, and names the pages of the others; JSON has all."""

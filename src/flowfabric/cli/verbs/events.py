@@ -1,9 +1,9 @@
 """The subcommands that print events and stream frames: ``events``, ``log`` and ``tail``."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from argparse import Namespace
+from collections.abc import AsyncIterator
+from typing import Any, Final
 
 import msgspec
 
@@ -15,6 +15,7 @@ from flowfabric.client.updates import ExactUpdates, Update
 from flowfabric.contracts.events import (
     FROM_NOW,
     FROM_START,
+    AnyEvent,
     CompletionEvent,
     Family,
     HistoryEvent,
@@ -31,13 +32,6 @@ from flowfabric.core.events import is_part_of_bulk
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
 from flowfabric.util.json_text import exact_builtins
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import AsyncIterator
-
-    from flowfabric.contracts.events import AnyEvent
-
 
 RETRY_DELAY_S: Final = 1.0
 """The delay before retrying an unreachable store or server."""

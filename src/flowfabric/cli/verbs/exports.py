@@ -1,10 +1,8 @@
 """The ``export`` subcommand."""
 
-from __future__ import annotations
-
 import sys
+from argparse import Namespace
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING
 
 from flowfabric.cli.exits import OK
 from flowfabric.cli.output import end_progress, print_note, print_progress, printable
@@ -14,9 +12,6 @@ from flowfabric.client.exports import FORMATS, export_runs, log_export
 from flowfabric.client.text_search import unreadable_note
 from flowfabric.stores.urls import is_server
 from flowfabric.util.escapes import escape_json, escape_lines
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 async def export(arguments: Namespace) -> int:

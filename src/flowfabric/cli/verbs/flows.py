@@ -1,8 +1,7 @@
 """The ``flow`` subcommand, which submits, lists, shows and cancels flows."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from argparse import Namespace
+from typing import Any, Final
 
 import msgspec
 
@@ -42,12 +41,7 @@ from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
 from flowfabric.core.flow_failures import failed_members
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import FlowNotFound
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.engine.interface import AnyEngine
-
+lazy from flowfabric.engine.interface import AnyEngine
 
 MEMBERS_DRAWN_MAX: Final = 200
 """The maximum number of members that ``flow show`` prints; ``flow members`` lists them all."""

@@ -1,8 +1,8 @@
 """The ``steps`` and ``logs`` subcommands."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from argparse import Namespace
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
@@ -22,10 +22,6 @@ from flowfabric.contracts.logs import LogRecord, ReadLogsArgs
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, StepOrder
 from flowfabric.core.instants import shown_time
 from flowfabric.util.json_text import exact_builtins
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Iterable
 
 RESULT_CHARS: Final = 100
 

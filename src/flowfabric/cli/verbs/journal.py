@@ -1,16 +1,11 @@
 """The journal table of ``flowfabric show``, with entries indented under their branch or step."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.core.instants import shown_time
 from flowfabric.core.journal.roles import CALLS, Role, parts_of, role_of, unescape
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
 
 JOURNAL_HEADERS: Final = ["RECORDED", "KIND", "NAME", "#", "DETAIL"]
 INDENT: Final = "  "

@@ -4,10 +4,8 @@ A secret comes from ``FF_WAITPOINT_HMAC_SECRET`` or is generated randomly. It is
 argument, because other users of the machine can read a process's arguments.
 """
 
-from __future__ import annotations
-
 import secrets
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.options import given_options
@@ -21,9 +19,6 @@ from flowfabric.contracts.keyring import (
     SeedWaitpointHmacSecretArgs,
 )
 from flowfabric.settings import variable
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 async def manage_keys(arguments: Namespace) -> int:

@@ -1,8 +1,7 @@
 """The ``lane`` subcommand, which lists lanes, changes their state and reports partition collisions."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from argparse import Namespace
+from typing import Final
 
 from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
 from flowfabric.cli.output import (
@@ -18,10 +17,6 @@ from flowfabric.contracts.lanes import LaneStateUnchanged, SetLaneStateArgs
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.core.collisions import report_collisions
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
 
 STATE_OF_ACTION: Final = {
     "pause": LaneState.PAUSED,

@@ -1,8 +1,6 @@
 """The ``list`` subcommand, and the execution filter that it shares with the bulk subcommands."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from msgspec.structs import replace
 
@@ -11,6 +9,7 @@ from flowfabric.cli.session import open_engine
 from flowfabric.cli.unknown_names import warn_of_unmatched
 from flowfabric.cli.words import plain
 from flowfabric.client.text_search import unreadable_note
+from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState, state_word
@@ -18,11 +17,6 @@ from flowfabric.contracts.tenants import TENANT_TAG, tags_to_match
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.contracts.failing import FailingTry
 
 
 async def list_executions(arguments: Namespace) -> int:

@@ -1,11 +1,10 @@
 """The store maintenance subcommands: ``audit``, ``migrate`` and ``backup``."""
 
-from __future__ import annotations
-
 import asyncio
+from argparse import Namespace
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -29,9 +28,7 @@ from flowfabric.stores.urls import (
     store_for,
     store_format,
 )
-
-if TYPE_CHECKING:
-    from argparse import Namespace
+lazy from flowfabric.remote import HttpEngine
 
 AUDIT: Final = "/v1/admin/audit"
 
@@ -40,10 +37,7 @@ async def run_audit(arguments: Namespace) -> int:
     """Run ``flowfabric audit``."""
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
         if is_server(arguments.url):
-            # The audit must run on the server, because only the server can reach the store. The HTTP client
-            # is imported late because it is an optional dependency.
-            from flowfabric.remote import HttpEngine
-
+            # The audit must run on the server, because only the server can reach the store.
             assert isinstance(engine, HttpEngine)
             report = msgspec.json.decode(await engine.ask(AUDIT), type=AuditReport)
         else:

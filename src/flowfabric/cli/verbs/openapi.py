@@ -1,31 +1,26 @@
 """The ``openapi`` subcommand."""
 
-from __future__ import annotations
-
 import json
 import sys
+from argparse import Namespace
 from contextlib import redirect_stdout
-from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import OK, needing_extra
+from flowfabric.cli.exits import OK, UsageError
 from flowfabric.cli.output import print_note
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.client.declarations import declaration_view, read_declarations
 from flowfabric.client.run_calls import Sender
 from flowfabric.contracts.declarations import DeclarationInfo
+from flowfabric.util.extras import require_extra
 from flowfabric.util.json_text import indented
 from flowfabric.worker.declarations import declaration_of
-
-if TYPE_CHECKING:
-    from argparse import Namespace
+lazy from flowfabric.server.runs_openapi import runs_document
 
 
 def print_document(arguments: Namespace) -> int:
     """Run ``flowfabric openapi``."""
-    with needing_extra("server"):
-        from flowfabric.server.runs_openapi import runs_document
-
+    require_extra("server", UsageError, "starlette", "jinja2")
     declarations = run(_published(arguments)) if arguments.app is None else _declared_by(arguments.app)
     print(indented(json.dumps(runs_document(map(declaration_view, declarations)))))
     if not declarations:

@@ -1,18 +1,11 @@
 """Formatting of operator overrides, shared by the ``budget``, ``quota`` and ``schedule`` subcommands."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
+from collections.abc import Sequence
 
 from flowfabric.cli.output import print_result, printable
-from flowfabric.contracts.overrides import OverridesRemoved
+from flowfabric.contracts.overrides import Override, OverridesRemoved
 from flowfabric.core.instants import shown_time
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.overrides import Override
 
 
 def override_fields(overrides: Sequence[Override]) -> list[tuple[str, str]]:

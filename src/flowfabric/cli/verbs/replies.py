@@ -1,8 +1,6 @@
 """The ``ask`` and ``note`` subcommands, which wait for a value of a run and print it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from flowfabric.cli.output import print_result, shown_payload
 from flowfabric.cli.session import open_engine, user_name
@@ -14,11 +12,7 @@ from flowfabric.client.run_calls import Sender
 from flowfabric.contracts.replies import REQUEST_CATEGORY, AwaitedValue
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.engine.ids import new_signal_id
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 
 async def ask(arguments: Namespace) -> int:

@@ -1,8 +1,6 @@
 """The ``kinds`` and ``cost`` subcommands."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from flowfabric.cli.output import print_result, printable, table
 from flowfabric.cli.session import open_engine
@@ -11,9 +9,6 @@ from flowfabric.client.bulk import sum_costs
 from flowfabric.contracts.spending import CostsPage
 from flowfabric.contracts.tallies import KindFigures, ListKindsArgs, Percentiles
 from flowfabric.core.instants import shown_duration, shown_time
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 async def list_kinds(arguments: Namespace) -> int:

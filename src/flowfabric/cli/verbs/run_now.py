@@ -1,8 +1,6 @@
 """The ``run-now`` subcommand."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from msgspec.structs import replace
 
@@ -16,11 +14,7 @@ from flowfabric.cli.verbs.lists import filter_of, shown_filter
 from flowfabric.client.each_run import Progress, RunNowRequest, run_all_now, waiting_runs
 from flowfabric.contracts.bulk import shown_ids
 from flowfabric.contracts.failing import RunNowArgs
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter
 
 
 def run_now(arguments: Namespace) -> int:

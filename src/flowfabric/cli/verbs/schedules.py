@@ -1,10 +1,9 @@
 """The ``schedule`` subcommand, which creates, shows and manages schedules."""
 
-from __future__ import annotations
-
 import warnings
+from argparse import Namespace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -26,16 +25,11 @@ from flowfabric.cli.verbs.overrides import overridden_settings, override_fields,
 from flowfabric.cli.verbs.submissions import flag_options
 from flowfabric.client.cron import Cron, Every
 from flowfabric.client.documents import given_call, given_json
-from flowfabric.client.schedules import Schedule, all_schedules, schedule_creation, view_of
+from flowfabric.client.schedules import Schedule, ScheduleView, all_schedules, schedule_creation, view_of
 from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.durations import parse_time
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
 from flowfabric.errors import ScheduleNotFound
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.client.schedules import ScheduleView
 
 _TIMING_OPTIONS: Final = frozenset({"--tz", "--overlap", "--catch-up", "--jitter"})
 

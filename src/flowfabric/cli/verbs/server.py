@@ -1,19 +1,18 @@
 """The ``server`` and ``new-token`` subcommands: serving a store over HTTP, and creating API tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json
 import logging
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from argparse import Namespace
+from typing import Final
 
 from msgspec.structs import asdict
 
 from flowfabric.app import own_periods_of
-from flowfabric.cli.exits import OK, invalid_as_usage, needing_extra
+from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
 from flowfabric.cli.output import print_json, print_note, print_result
 from flowfabric.cli.session import password_of, run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables
@@ -30,15 +29,13 @@ from flowfabric.observability.logs import configure_logging
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import store_for
 from flowfabric.util import platform
+from flowfabric.util.extras import require_extra
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.observability.metrics import Metrics
-    from flowfabric.server.runner import Server
-    from flowfabric.server.settings import Settings
+lazy from flowfabric.observability.metrics import Metrics
+lazy from flowfabric.server.auth import GroupEntry, Role, entry_for, new_token, require_token_name
+lazy from flowfabric.server.runner import Server, make_server
+lazy from flowfabric.server.settings import Settings, read_settings
 
 log = logging.getLogger("flowfabric.cli")
 
@@ -63,8 +60,6 @@ def make_token(arguments: Namespace) -> int:
 
     The token is shown only this once, because the entry contains only its digest.
     """
-    from flowfabric.server.auth import Role, entry_for, new_token, require_token_name
-
     token = new_token()
     namespace = None if arguments.everywhere else arguments.namespace
     with invalid_as_usage():
@@ -80,16 +75,13 @@ def make_token(arguments: Namespace) -> int:
 
 def settings_of(arguments: Namespace) -> Settings:
     """Return a server's settings."""
-    with needing_extra("server"):
-        from flowfabric.server.settings import read_settings
+    require_extra("server", UsageError, "starlette", "jinja2", "uvicorn", "httptools")
     sources = arguments.settings
     with invalid_as_usage():
         return read_settings(sources.flags, sources.environment, sources.file)
 
 
 async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[Duty, ...]) -> None:
-    from flowfabric.server.runner import make_server
-
     warn_of_unread_variables()
     url = arguments.url
     metrics = make_metrics() if settings.options.metrics or settings.metrics_listen else None
@@ -158,8 +150,6 @@ async def _stop(duty_loop: DutyRunner, timeout_ms: int, metrics: Metrics | None)
 
 def _announce(durability: Durability | None, settings: Settings, url: str, *, as_json: bool) -> None:
     """Log the store, the address and the access control at startup, with warnings about unsafe settings."""
-    from flowfabric.server.auth import GroupEntry
-
     users, proxy = settings.options.users, settings.options.proxy
     audience = f"{len(settings.options.tokens)} token(s)" if settings.options.tokens or users else "everybody"
     if proxy is not None:

@@ -1,10 +1,9 @@
 """The ``show`` and ``explain`` subcommands: an execution's details, and the reason why it is not running."""
 
-from __future__ import annotations
-
+from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import asdict
@@ -30,7 +29,7 @@ from flowfabric.cli.verbs.submissions import run_to_wire
 from flowfabric.cli.words import plain, plain_details, shown_failure
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.children import ListChildrenArgs
-from flowfabric.contracts.events import Family, ListEventsArgs, family_of
+from flowfabric.contracts.events import AnyEvent, Family, ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import FORKED_FROM_TAG
@@ -56,12 +55,7 @@ from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.instants import shown_time
 from flowfabric.core.payloads.celery_messages import shown_notes, task_call
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.contracts.events import AnyEvent
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 T = TypeVar("T")
 

@@ -5,11 +5,10 @@ direct access to the store. With ``--token``, the given token is sent as it is, 
 wrong.
 """
 
-from __future__ import annotations
-
+from argparse import Namespace
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -23,28 +22,31 @@ from flowfabric.client.approvals import open_approvals
 from flowfabric.client.runs import Run
 from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, RevokeAnswerArgs
+from flowfabric.contracts.questions import (
+    AnswerQuestionArgs,
+    ListQuestionsArgs,
+    QuestionInfo,
+    RevokeAnswerArgs,
+)
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.signals import (
     DeliverApprovalSignalArgs,
     DeliverSignalArgs,
+    DeliverSignalResult,
     SendSignalArgs,
     SignalDuplicate,
     SignalEffect,
 )
-from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
+from flowfabric.contracts.suspensions import (
+    ListPendingWaitpointsArgs,
+    PendingWaitpointInfo,
+    ReadWaitpointTokenArgs,
+)
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server
 from flowfabric.util.json_text import exact_builtins, exact_text, parse_exact
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.contracts.questions import QuestionInfo
-    from flowfabric.contracts.signals import DeliverSignalResult
-    from flowfabric.contracts.suspensions import PendingWaitpointInfo
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 DEFAULT_NAME: Final = "approval"
 

@@ -1,10 +1,9 @@
 """The ``submit`` subcommand, which submits one execution, or one per line of a file."""
 
-from __future__ import annotations
-
 import asyncio
 import json
-from typing import TYPE_CHECKING, Any
+from argparse import Namespace
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -30,17 +29,13 @@ from flowfabric.client.submissions import Submissions, SubmitOptions
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.options import Subject, flags_of
+from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import StoreError
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from argparse import Namespace
-
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.interface import AnyEngine
 
 
 def submit(arguments: Namespace) -> int:

@@ -1,8 +1,6 @@
 """The ``workers`` subcommand, which lists workers and marks them as dead."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from argparse import Namespace
 
 from flowfabric.cli.exits import REFUSED, UsageError
 from flowfabric.cli.output import (
@@ -13,9 +11,6 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import execute, read_with_time, run
 from flowfabric.contracts.workers import ListWorkersArgs, MarkWorkerDeadArgs, WorkerInfo, WorkerMarkedDead
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 def manage_workers(arguments: Namespace) -> int:

@@ -3,16 +3,11 @@
 The first call in a forked process restarts an app that was running. Other calls wait for either start.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from flowfabric.client.sync.portal import Portal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.client.engines import Engines
+lazy from flowfabric.client.engines import Engines
 
 OPENING_WAIT_S: Final = 10.0
 """How long a call waits for ``on_start`` functions. It then proceeds, because they may be waiting for it."""

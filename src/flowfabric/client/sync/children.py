@@ -1,17 +1,12 @@
 """The synchronous ``Run`` of a child execution, for sync handlers."""
 
-from __future__ import annotations
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
-from typing import TYPE_CHECKING, Any, TypeVar
-
+from flowfabric.client.runs import Run as AsyncRun
 from flowfabric.client.sync.portal import Portal
 from flowfabric.client.sync.runs import Run
 from flowfabric.engine.event_loop import OwnerLoop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from flowfabric.client.runs import Run as AsyncRun
 
 T = TypeVar("T")
 

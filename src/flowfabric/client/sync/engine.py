@@ -1,21 +1,14 @@
 """Synchronous wrappers of the engine and of event feeds."""
 
-from __future__ import annotations
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, Self, TypeVar, Unpack
 
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
-
-from flowfabric.client.sync.portal import Each
-from flowfabric.contracts.events import FeedEvent
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.client.sync.portal import Portal
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.events import AnyEvent, Family
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.operations.events import Feed as AsyncFeed
-    from flowfabric.engine.operations.events import FeedOptions
+from flowfabric.client.sync.portal import Each, Portal
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.events import AnyEvent, Family, FeedEvent
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.operations.events import Feed as AsyncFeed
+lazy from flowfabric.engine.operations.events import FeedOptions
 
 E = TypeVar("E", bound=FeedEvent, covariant=True)
 R = TypeVar("R")

@@ -6,23 +6,18 @@
 - A forked process does not inherit the loop's thread. Its first call has to open the portal again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.forks import after_fork, notice_fork
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 
 P = ParamSpec("P")
 T = TypeVar("T")

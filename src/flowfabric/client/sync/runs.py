@@ -1,30 +1,24 @@
 """Synchronous wrappers of runs, flows, budgets and quota policies."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
+from uuid import UUID
 
 from flowfabric.client.budgets import Budget as AsyncBudget
 from flowfabric.client.budgets import Quota as AsyncQuota
 from flowfabric.client.bulk import Runs as AsyncRuns
 from flowfabric.client.flows import FlowRun as AsyncFlowRun
+from flowfabric.client.flows import Member
 from flowfabric.client.runs import Run as AsyncRun
-from flowfabric.client.sync.portal import Each, Twin, blocking, journalled
+from flowfabric.client.sync.portal import Each, Portal, Twin, blocking, journalled
 from flowfabric.client.updates import Update
+from flowfabric.client.updates import Updates as AsyncUpdates
+from flowfabric.contracts.flows import FlowMemberInfo
+from flowfabric.contracts.runs import RunView
+from flowfabric.contracts.streams import StreamFrame
 from flowfabric.handlers.templates import Template
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from datetime import timedelta
-    from uuid import UUID
-
-    from flowfabric.client.flows import Member
-    from flowfabric.client.sync.portal import Portal
-    from flowfabric.client.updates import Updates as AsyncUpdates
-    from flowfabric.contracts.flows import FlowMemberInfo
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.contracts.streams import StreamFrame
 
 T = TypeVar("T")
 R = TypeVar("R")

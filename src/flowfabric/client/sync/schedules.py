@@ -1,18 +1,13 @@
 """The synchronous wrapper of schedules."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric.client.schedules import Schedule as AsyncSchedule
-from flowfabric.client.sync.portal import Twin, journalled
+from flowfabric.client.schedules import ScheduleView
+from flowfabric.client.sync.portal import Portal, Twin, journalled
 from flowfabric.client.sync.runs import Run
-
-if TYPE_CHECKING:
-    from flowfabric.client.schedules import ScheduleView
-    from flowfabric.client.sync.portal import Portal
 
 
 class Schedule(Twin[AsyncSchedule]):

@@ -5,10 +5,6 @@ reasons apply, only the first is reported. The functions in this package are pur
 that ``engine.operations.explain`` collects.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
@@ -26,13 +22,10 @@ from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream
 from flowfabric.core.explain.workers import explain_active, explain_queued
 from flowfabric.core.journal.contract import drift_message, shown_call
 from flowfabric.core.journal.roles import shown_parts
-from flowfabric.core.records import execution_of_ticket
+from flowfabric.core.records import Execution, JournalRecord, execution_of_ticket
 from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.state import first_blocker, is_paused, is_terminal, public_state
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, JournalRecord
 
 
 def explain(facts: Facts) -> Explanation:

@@ -1,13 +1,12 @@
 """Explanations of executions that no worker may claim yet."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.blocking import DEFAULT_PAUSE_REASON
 from flowfabric.contracts.explaining import Detail, WaitingReason
+from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.budgets import explain_budget
@@ -23,12 +22,8 @@ from flowfabric.core.explain.workers import (
     worker_details,
 )
 from flowfabric.core.instants import duration_words
-from flowfabric.core.records import execution_of_ticket
+from flowfabric.core.records import Blocker, execution_of_ticket
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.quotas import QuotaPolicyLimits
-    from flowfabric.core.records import Blocker
 
 UNBLOCK_IT: Final = "Unblock the run through the API, or cancel it."
 """The advice for an execution that was blocked manually."""

@@ -3,10 +3,8 @@
 They give the time at which the budget has room again. That is no start time, because other runs may be first.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -14,11 +12,9 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.core.explain.commands import shell_command
 from flowfabric.core.explain.facts import Facts, Reason
 from flowfabric.core.instants import duration_words
+from flowfabric.core.records import Blocker, Budget, BudgetUsage
 from flowfabric.core.rules.budgets.manage import fits
 from flowfabric.core.rules.budgets.promises import unknown_amounts
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Blocker, Budget, BudgetUsage
 
 RAISE_OR_RESET: Final = "Raise or reset the budget, or cancel the run."
 

@@ -1,15 +1,11 @@
 """The commands that an explanation gives for advice that needs a shell or the API."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
+lazy from flowfabric.core.records import Execution
 
 _PLAIN: Final = re.compile(r"[\w.:/-]+")
 _SPECIAL_IN_QUOTES: Final = re.compile(r"""["“”„$`\\!%]""")

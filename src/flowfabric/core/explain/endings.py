@@ -1,23 +1,17 @@
 """Explanations of executions that have ended."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from flowfabric.contracts.explaining import WaitingReason
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.awaited_runs import awaited_ends, with_first_cause
 from flowfabric.core.explain.facts import Facts, Reason, ending, listing
-from flowfabric.core.journal.left_steps import LEFT_STEPS_MAX
+from flowfabric.core.journal.left_steps import LEFT_STEPS_MAX, LeftStep
+from flowfabric.core.records import Execution
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.rules.shared.mailbox import unread_names
 from flowfabric.core.state import public_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.core.journal.left_steps import LeftStep
-    from flowfabric.core.records import Execution
 
 LEFT_STEPS_ADVICE: Final = (
     "Check each step's effect, and undo it by hand unless an earlier compensation covers it."

@@ -1,8 +1,7 @@
 """The input and the output of an explanation, and the phrases that all explanations share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -26,11 +25,7 @@ from flowfabric.core.records import (
     Waitpoint,
     WorkerRegistration,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.core.vocabulary import BlockerKind
 
 NAMES_SHOWN_MAX: Final = 20
 """The maximum number of signals, executions or capabilities that an explanation lists."""

@@ -1,16 +1,12 @@
 """Explanations of held-back executions, before and after their next try is due."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.core.explain.facts import Facts, Reason, ending
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
+from flowfabric.core.records import Execution
 
 OPENING: Final = "Held back, because a worker could not continue the run"
 NEXT_TRY: Final = "For its next try, "

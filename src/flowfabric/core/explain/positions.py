@@ -1,7 +1,5 @@
 """The words for an execution's position in a queue."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.facts import Facts, counted
 

@@ -4,8 +4,6 @@ The store knows a worker's leases, and the slots that the worker reports as held
 that has lent its slot still has a lease, so a worker may have more of these than slots.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Final
 

@@ -1,9 +1,5 @@
 """Explanations of executions that are running, or that wait for a worker."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.limits import PRIORITY_MAX
 from flowfabric.contracts.policy import missing_capabilities
@@ -15,12 +11,10 @@ from flowfabric.core.explain.slots import with_full_workers
 from flowfabric.core.instants import duration_words
 from flowfabric.core.journal.journal_formats import can_read, registered_formats
 from flowfabric.core.journal.roles import step_title
+from flowfabric.core.records import Execution, Lease, WorkerRegistration
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, Lease, WorkerRegistration
 
 
 def explain_active(facts: Facts) -> Reason:

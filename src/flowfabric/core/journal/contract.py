@@ -1,7 +1,5 @@
 """The rules of the handlers' contract, as messages cite them. ``docs/contract.md`` has the same titles."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

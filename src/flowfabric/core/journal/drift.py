@@ -1,7 +1,5 @@
 """Reading the journal entries with the role ``DRIFT``, for workers and for the timeline."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.core.journal.roles import JournalKey

@@ -4,17 +4,12 @@ A journal has the format of the worker whose claim begins it, and is handed only
 format. Workers of earlier releases state no formats, so their commands stand for those of their release.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.journal import JOURNAL_FORMAT
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from flowfabric.core.records import Execution
+lazy from flowfabric.core.records import Execution
 
 ALL_FORMATS: Final = frozenset(range(1, JOURNAL_FORMAT + 1))
 """The formats that a worker of this release reads."""

@@ -4,8 +4,6 @@ The pointer is stored in the suspension's ``continuation_metadata_pointer``. Cli
 journal may store any text there, so text in another form is not an error; it is just not a pointer.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 from typing import Final, NamedTuple

@@ -4,17 +4,13 @@ Each change of the list is a new entry. The entries have the role ``ENDING`` and
 so that every process keeps them out of listings, forks and re-runs.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 import msgspec
 
 from flowfabric.core.journal.contract import shown_call
 from flowfabric.core.journal.roles import ORDER_PREFIX, shown_parts
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 LEFT_STEPS_NAME: Final = f"{ORDER_PREFIX}{0:016x}"
 LEFT_STEPS_MAX: Final = 100

@@ -7,8 +7,6 @@ An entry also names the notes and similar calls that another event has overtaken
 one that a crash interrupted from one that a deployment added.
 """
 
-from __future__ import annotations
-
 from enum import IntFlag
 from typing import Any, Final
 

@@ -21,25 +21,19 @@ A journal of an earlier format stays unescaped, but its new entries store their 
 that an earlier release has written does ``role_of`` read the name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
+from collections.abc import Iterator
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from flowfabric.contracts.children import ChildGroupEntry
-from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.contracts.journal import CompensationState, JournalEntry, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput
+lazy from flowfabric.core.records import JournalRecord
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.core.records import JournalRecord
-
-    Entry: TypeAlias = JournalEntry | JournalRecord
+type Entry = JournalEntry | JournalRecord
 
 JournalKey: TypeAlias = tuple[str, int]
 """The key of a journal entry: its name and its ordinal."""

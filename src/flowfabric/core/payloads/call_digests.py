@@ -8,23 +8,18 @@ A class writes all its fields, so a Python submitter adds a *reduced digest*, wi
 their default. It stays the same when the class gains an optional field.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from binascii import crc32
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.payloads.payload_schemas import ALIASES, LISTS_ARGUMENTS
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from flowfabric.contracts.executions import CreateExecutionArgs
+lazy from flowfabric.contracts.executions import CreateExecutionArgs
 
 DIGEST_BYTES: Final = 16
 

@@ -4,16 +4,15 @@ Only a JSON body is read, so nothing is ever unpickled. Any other is shown by th
 ``kwargsrepr``, with which its sender has described the arguments. Values that these texts hide are not shown.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import pprint
 import re
 import uuid
 import zlib
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -21,11 +20,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.util.redaction import MASK
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from flowfabric.core.records import Execution
+lazy from flowfabric.core.records import Execution
 
 ID_TAG: Final = "celery_id"
 NOTE: Final = "celery"

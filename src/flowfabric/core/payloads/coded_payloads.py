@@ -8,8 +8,6 @@ The engine cannot join or embed coded payloads. It stores them side by side as `
 decodes and assembles.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

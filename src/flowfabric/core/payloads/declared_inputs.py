@@ -1,8 +1,6 @@
 """Checking and binding a submission's input by the published declarations of its handler."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -19,12 +17,8 @@ from flowfabric.core.payloads.input_bindings import (
     misfit,
     new_binding,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.declarations import HandlerDeclaration
-    from flowfabric.contracts.executions import CreateExecutionArgs
+lazy from flowfabric.contracts.declarations import HandlerDeclaration
+lazy from flowfabric.contracts.executions import CreateExecutionArgs
 
 
 def require_fitting_input(

@@ -5,10 +5,9 @@
 so that a submitter, the engine and a worker agree. Neither changes the input's bytes, which digests cover.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,9 +15,6 @@ from flowfabric.contracts.inputs import InputBinding
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, embedded, without_class_tags
 from flowfabric.core.payloads.payload_schemas import field_names, input_misfit
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 UNBOUND: Final = InputBinding(is_checked=False)
 """The binding of an input whose handler has not published its parameters yet."""

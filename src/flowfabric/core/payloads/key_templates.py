@@ -7,11 +7,10 @@ Times and decimals have too many spellings, and are refused. A schedule or a fai
 tell of a missing value, so its run is created and the worker reports that.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any, Literal
 from uuid import UUID
 
 import msgspec
@@ -20,19 +19,14 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.ids import Name
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.declared_inputs import declared_signature, input_of
 from flowfabric.core.payloads.input_bindings import UNBOUND, current_binding, misfit
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Literal
-
-    from flowfabric.contracts.declarations import HandlerDeclaration
-    from flowfabric.contracts.inputs import InputBinding
-    from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
+lazy from flowfabric.contracts.declarations import HandlerDeclaration
+lazy from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
 
 
 def fill(template: KeyTemplate, payload: bytes, encoding: str | None, binding: InputBinding) -> str:

@@ -6,8 +6,6 @@ Empty objects, empty arrays and the digits of numbers are preserved.
 Because ``null`` deletes a member, a patch uses the string ``__ff_null__`` to store a null value.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -6,14 +6,13 @@ fields. If an edit does not show which part became which, and that matters, it i
 Value labels also pass to edited and added parts, so that a corrected price is still a ``Decimal``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.core.payloads.payload_marks import (
     CLASS_KEY,
@@ -24,9 +23,6 @@ from flowfabric.core.payloads.payload_marks import (
     without_marks,
     without_value_labels,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
 
 COMPARISONS_MAX: Final = 10_000
 """How many pairs of an old and a new item are compared in one collection. A larger edit is refused."""

@@ -5,8 +5,6 @@ valid JSON, so other languages and earlier releases can read it. Digests ignore 
 key stored by an earlier release still matches.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

@@ -5,15 +5,14 @@ does not support, and checks that would take too long are left to the handler, w
 work is bounded, so a malicious schema cannot stall the engine.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
@@ -22,10 +21,7 @@ from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.util.spelling import is_one_letter_apart, similar_names
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-Schema: TypeAlias = "dict[str, Any]"
+type Schema = dict[str, Any]
 
 COERCING: Final = "x-coercing"
 """A top-level schema keyword meaning that the handler coerces values, for example ``"5"`` to ``5``."""

@@ -1,7 +1,5 @@
 """The text of a payload, as a filter's ``contains`` compares it."""
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """The record base class, record keys and record encoding."""
 
-from __future__ import annotations
-
 from functools import cache
 from string import ascii_letters
 from typing import Any, ClassVar, Final, TypeVar

@@ -1,7 +1,5 @@
 """Records of budgets, their usage, and the spending of each execution."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -1,17 +1,12 @@
 """Records that track a parent execution's children."""
 
-from __future__ import annotations
-
 import uuid
+from collections.abc import Iterator
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.rounds import RoundRecord
 from flowfabric.core.records.shares import Sharing
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class ChildGroup(RoundRecord):

@@ -1,7 +1,5 @@
 """Records of the handler declarations published for each execution kind, and of the workers that use them."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

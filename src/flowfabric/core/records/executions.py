@@ -1,7 +1,5 @@
 """Records of executions and their attempts, leases, inputs, results and idempotency keys."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The calls of an execution that wait for another try, and the marker that lists it as failing."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.core.records.base import Record

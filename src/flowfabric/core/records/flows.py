@@ -1,7 +1,5 @@
 """Records of flows and their members, edges and joins."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

@@ -1,7 +1,5 @@
 """Records of the compensations that an execution shares with its forks."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.core.records.base import Record

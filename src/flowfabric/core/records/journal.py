@@ -1,7 +1,5 @@
 """Records written by handlers: journal entries, notes, replies, and the count of a lease's writes."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.journal import CompensationState, FailedTry, ProcessUsage
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.rounds import RoundRecord

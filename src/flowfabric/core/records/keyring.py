@@ -1,7 +1,5 @@
 """The keys that sign waitpoint tokens."""
 
-from __future__ import annotations
-
 import hmac
 from typing import Final
 

@@ -3,8 +3,6 @@
 A *ticket* names one request of one execution for a lock. A replay makes a new request, with a new ticket.
 """
 
-from __future__ import annotations
-
 import hashlib
 from binascii import crc_hqx
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The record of an execution's logs. The log records themselves are frames, with one stream per attempt."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.core.records.base import Record

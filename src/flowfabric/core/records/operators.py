@@ -1,7 +1,5 @@
 """Records for operator features: lane states and bulk actions."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

@@ -1,7 +1,5 @@
 """Records of the outbox, which defers a commit's effects on other records."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.core.records.base import Record

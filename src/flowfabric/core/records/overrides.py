@@ -1,7 +1,5 @@
 """The declared values and the overrides of a budget, a quota policy or a schedule."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.contracts.overrides import Override, SettingValue

@@ -1,7 +1,5 @@
 """Quota policies and their admissions."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.contracts.ids import flow_partition

@@ -1,7 +1,5 @@
 """Retention: the stored reasons for which executions and flows are kept, and the stored periods."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

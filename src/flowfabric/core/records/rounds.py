@@ -1,7 +1,5 @@
 """The stored facts about an execution's restarts. See ``core.rules.shared.rounds``."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.contracts.states import TerminalOutcome

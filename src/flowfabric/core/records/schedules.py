@@ -1,7 +1,5 @@
 """Records of schedules and their submission templates."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """Records of shares, in which several processes count without writing the same record."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Records of frame streams and their summary documents."""
 
-from __future__ import annotations
-
 from flowfabric.core.records.base import Record
 
 

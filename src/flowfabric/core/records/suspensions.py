@@ -1,7 +1,5 @@
 """Suspensions, waitpoints and signals."""
 
-from __future__ import annotations
-
 import msgspec
 
 from flowfabric.contracts.questions import ApprovalTerms

@@ -1,7 +1,5 @@
 """Tallies: the counts of finished executions, by lane and by kind, and the spending of budgets."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import msgspec

@@ -1,7 +1,5 @@
 """The record through which processes share the search for lost wake-ups."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

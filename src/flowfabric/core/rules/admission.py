@@ -11,9 +11,7 @@ Invariants:
 - An execution without budgets or a quota policy needs no extra reads.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -21,6 +19,7 @@ from flowfabric import errors
 from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.ids import budget_id_of, quota_key_id_of, quota_policy_id_of
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.commands import (
     BlockedForHeadroom,
@@ -64,10 +63,7 @@ from flowfabric.core.rules.shared.transitions import add_blocker, mark_transitio
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.policy import ExecutionPolicy
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RECLAIM_LATER_MS: Final = 15_000
 """The delay before a worker may try again to reclaim an execution whose budget or quota was exhausted."""

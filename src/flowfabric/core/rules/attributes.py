@@ -1,9 +1,5 @@
 """Rules that change an execution's priority, progress and tags without changing its state."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from flowfabric import errors
@@ -32,9 +28,7 @@ from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.rules.streams import position_among_frames
 from flowfabric.core.rules.submissions import clamp_priority
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 @rule(ChangePriorityArgs, idempotent=False)

@@ -10,9 +10,7 @@ Invariants:
   journal entry. This saves the resumed handler a commit.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -103,9 +101,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 HEADROOM: Final = "headroom"
 EXECUTIONS: Final = "executions"

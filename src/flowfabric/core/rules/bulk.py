@@ -1,8 +1,6 @@
 """Rules that start, checkpoint, stop and delete the record of a bulk action."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -23,9 +21,7 @@ from flowfabric.core.records import Bulk, Key, key_for, spread_identity
 from flowfabric.core.records.operators import StoredBulkRequest
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import log_action
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 NEXT_ROUND_MS: Final = 1_000
 """The delay before the background duty processes the next batch of a bulk action.

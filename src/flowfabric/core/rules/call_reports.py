@@ -3,23 +3,17 @@
 An event names its call, and has none of the call's values, which may be secret.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.journal import ChangedCall, DriftedCall, RecordStepArgs, UndoneStep
 from flowfabric.core.events import Family
 from flowfabric.core.journal.roles import JournalKey, is_digest, unescape
-from flowfabric.core.records import JournalRecord, journal_identity
+from flowfabric.core.records import Execution, JournalRecord, journal_identity
 from flowfabric.core.rules.shared.transitions import publish
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import ChangedCall, DriftedCall, RecordStepArgs, UndoneStep
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 FAILURES_KEPT: Final = 8
 """How many background failures an explanation names. Each has its event."""

@@ -17,15 +17,13 @@ is unfinished. During an unfinished rollback, only an already corrected run acce
 can be restored.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
 from flowfabric.contracts.tenants import TENANT_TAG
@@ -35,7 +33,7 @@ from flowfabric.core.payloads.declared_inputs import declared_signature, input_o
 from flowfabric.core.payloads.input_bindings import corrected_binding, fill_alike
 from flowfabric.core.payloads.key_templates import fill_declared
 from flowfabric.core.policies import merge_policies
-from flowfabric.core.records import Execution, Payload
+from flowfabric.core.records import Execution, LockUse, Payload
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import merge_tags
 from flowfabric.core.rules.budgets.costs import change_limits
@@ -54,11 +52,7 @@ from flowfabric.core.rules.shared.transitions import add_blocker, remove_blocker
 from flowfabric.core.rules.submissions import checked_execution
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.forks import ForkExecutionArgs
-    from flowfabric.core.records import LockUse
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 def submission_of(execution: Execution, data: bytes) -> CreateExecutionArgs:

@@ -8,9 +8,8 @@ Invariants:
   refusal is decided on a freshly loaded copy, so a stale declaration is never applied.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -53,11 +52,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import log_action
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 UNSERVED_MAX: Final = 8
 """The maximum number of a kind's declarations that are kept after their workers have stopped.

@@ -6,9 +6,7 @@ removed all its data, so an interrupted deletion is always finished.
 No record is left to remember the request, so the operator log's entry holds a digest of the request id.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -23,9 +21,7 @@ from flowfabric.core.rules.failure_hooks import has_open_hook
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import is_terminal, public_state
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope, Work
+from flowfabric.core.work import Envelope, Work
 
 DELETED: Final = "deleted"
 FLOW_DELETED: Final = "flow_deleted"

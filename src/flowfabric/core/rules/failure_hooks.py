@@ -4,10 +4,7 @@ A hook is an ordinary execution in the partition of the execution that failed, s
 deletes the outbox message. Its input contains a copy of the original's input.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -25,9 +22,7 @@ from flowfabric.core.rules.forks import TAGS_LEFT_OUT
 from flowfabric.core.rules.shared.failure_hooks import FAILED
 from flowfabric.core.rules.submissions import add_execution
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> None:

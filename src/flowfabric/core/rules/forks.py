@@ -1,8 +1,7 @@
 """Creating a fork and copying the original's journal into it. The fork is blocked until that is done."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -41,11 +40,7 @@ from flowfabric.core.rules.shared.transitions import (
     remove_blocker,
 )
 from flowfabric.core.rules.submissions import create_execution
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 COPYING: Final = pause_blocker("its journal is being copied; if this stays, cancel it and fork again")
 TAGS_LEFT_OUT: Final = frozenset({SCHEDULE_TAG, *TRACE_TAGS.values()})

@@ -4,19 +4,13 @@ A reservation is found only by its key. So each joined key gets a record that th
 deletion frees the keys without reading other reservations.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.core.commands import NoteJoinedKeyArgs
 from flowfabric.core.filters import digest
 from flowfabric.core.records import Dedup, Execution, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 @rule(

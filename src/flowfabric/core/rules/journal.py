@@ -7,9 +7,8 @@ Recording an ordinary step checks the execution's version but does not write the
 conflict with lease renewals.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -27,12 +26,15 @@ from flowfabric.contracts.journal import (
     RecordStepResult,
     StepRecorded,
 )
+from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.core.journal.journal_pointer import parse_journal_pointer
 from flowfabric.core.journal.roles import Role, checked_role
 from flowfabric.core.records import (
     Execution,
     JournalRecord,
+    Key,
     Signal,
     Suspension,
     Waitpoint,
@@ -50,14 +52,7 @@ from flowfabric.core.rules.shared.lost_steps import note_entry
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
 from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.keyring import WaitpointToken
-    from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 TIMED_OUT: Final = "timed_out"
 """The prefix of the close reason of a suspension that timed out."""

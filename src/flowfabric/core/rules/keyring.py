@@ -7,11 +7,9 @@ Invariants:
 - Rotating to a key that is in its grace period makes it current again and clears its expiry time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -37,9 +35,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.suspensions.waitpoints import keyring, keyring_key
 from flowfabric.core.tokens import find_key, verifies
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RETIRED_MAX: Final = 1_000
 """The maximum number of removed key ids that the key ring remembers. The oldest are dropped first."""

@@ -7,10 +7,9 @@ Invariants:
 - A lane without a record is active, so lanes need not be declared.
 """
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.lanes import (
@@ -28,11 +27,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 GIVES_NO_WORK: Final = frozenset({LaneState.PAUSED, LaneState.DISABLED})
 TAKES_NO_WORK: Final = frozenset({LaneState.DRAINING, LaneState.DISABLED})

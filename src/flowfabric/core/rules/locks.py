@@ -20,9 +20,7 @@ Executions that are due in the same millisecond may swap if more than 100 timers
 were submitted in one millisecond with ids of their own.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -32,6 +30,7 @@ from flowfabric.core.commands import FollowLockArgs, Settled, UpdateLockArgs
 from flowfabric.core.indexes import lock_row
 from flowfabric.core.records import (
     Execution,
+    Key,
     Lock,
     LockRelease,
     LockState,
@@ -51,10 +50,7 @@ from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, request_
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 OVERTAKEN_MAX: Final = 32
 """The maximum number of waiters that a ticket passes because its execution became due before theirs."""

@@ -1,9 +1,8 @@
 """Storing an execution's log records, each once and within bounds."""
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -18,12 +17,7 @@ from flowfabric.contracts.logs import (
 )
 from flowfabric.core.records import AttemptLog, Execution, Key, LogMark, RunLog, StoredLogRecord, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.work import Frame, Trim
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Frame, Trim, Work
 
 MARKS_KEPT: Final = 128
 """The number of marks that are kept from the start of a log, and also from its end.

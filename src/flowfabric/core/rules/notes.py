@@ -3,10 +3,6 @@
 An execution without notes needs no extra read from the store.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArgs, WriteNotesArgs
@@ -19,9 +15,7 @@ from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.replies import note_view
 from flowfabric.core.rules.streams import position_among_frames
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 def _notes_key(args: WriteNotesArgs | ReadNotesArgs | ReadNoteArgs) -> tuple[Key, ...]:

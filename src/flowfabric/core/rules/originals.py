@@ -7,21 +7,14 @@ The fork checks them when it is replayed, because marking the forks during a del
 replay.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from flowfabric import errors
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.executions import FROM_START
 from flowfabric.core.journal.roles import Role, role_of
-from flowfabric.core.records import Execution, with_bit
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.core.records import JournalRecord
-    from flowfabric.core.work import Work
+from flowfabric.core.records import Execution, JournalRecord, with_bit
+lazy from flowfabric.core.work import Work
 
 
 def depend_on_originals(work: Work, fork: Execution, entries: Sequence[JournalRecord]) -> None:

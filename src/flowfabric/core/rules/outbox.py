@@ -7,9 +7,7 @@ Invariants:
 - Each commit handles a bounded number of edges or members, and leaves the rest to a follow-up message.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -22,6 +20,7 @@ from flowfabric.core.records import (
     FlowMember,
     FlowNode,
     FlowProgress,
+    Key,
     Message,
     flow_identity,
     key_for,
@@ -40,11 +39,7 @@ from flowfabric.core.rules.flows.joins import (
 )
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.waiters import wake_if_any_ended
-from flowfabric.core.work import Missing
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Missing, Work
 
 PER_DELIVERY: Final = 100
 """The maximum number of outgoing edges or flow members handled in one commit."""

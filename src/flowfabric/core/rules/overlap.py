@@ -14,9 +14,7 @@ flow member, a scheduled run or one submitted by name, retention does not keep i
 For a child or a flow member, the skipped submission's key window counts from that submission.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -36,6 +34,7 @@ from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import (
     Dedup,
     Execution,
+    Key,
     Lock,
     NewestRun,
     OverlapUse,
@@ -85,10 +84,7 @@ from flowfabric.core.rules.submissions import (
 )
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 ALIASES: Final = "/overlap"
 """The suffix of a lock's scope for aliases."""

@@ -4,16 +4,13 @@ A ``datetime`` deadline or a delayed start that is still in the future stays, bu
 ``Batch`` is not repeated.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import (
     FROM_START,
     JOURNAL_CHOICE,
+    CreateExecutionArgs,
     ExecutionReplayed,
     ReplayExecutionArgs,
     ReplayExecutionResult,
@@ -53,10 +50,7 @@ from flowfabric.core.rules.shared.transitions import (
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 @rule(ReplayExecutionArgs, idempotent=False)

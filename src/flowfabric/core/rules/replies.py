@@ -1,9 +1,5 @@
 """Replies: a request is a signal, and its first answer is stored under that signal's id."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.replies import ReadReplyArgs, ReplyState, ReplyView, ReplyWritten, WriteReplyArgs
 from flowfabric.core.journal.roles import Role
@@ -12,9 +8,7 @@ from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.replies import answer_request, reply_view
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def _reads(args: WriteReplyArgs | ReadReplyArgs) -> tuple[Key, ...]:

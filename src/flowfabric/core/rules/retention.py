@@ -24,12 +24,12 @@ Invariants:
   idempotency key can only lengthen it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.commands import (
     RemoveExecutionArgs,
@@ -58,13 +58,7 @@ from flowfabric.core.rules.shared.shares import Owner, gather
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.state import is_terminal
 from flowfabric.core.streams import PARTS, stream_key
-from flowfabric.core.work import Trim
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.contracts.retention import TrimRetentionArgs
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Trim, Work
 
 FRAMES_PER_STEP: Final = 1_000
 ORPHAN_CHECK_MS: Final = 30 * DAY_MS

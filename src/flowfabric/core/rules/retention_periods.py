@@ -14,10 +14,6 @@ without duties can only lengthen them. A server's clients, ``flowfabric retentio
 declare nothing.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.retention import (
     RetentionChanged,
@@ -30,9 +26,7 @@ from flowfabric.core.records import STORED_PERIODS_ID, Key, StoredPeriods, key_f
 from flowfabric.core.registry import rule
 from flowfabric.core.retention import shown_periods
 from flowfabric.core.rules.shared.operator_log import log_action
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def _subject(args: object) -> Key:

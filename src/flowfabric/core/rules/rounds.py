@@ -7,9 +7,7 @@ Invariants:
   stay for ``LINGER_MS`` longer.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -34,9 +32,7 @@ from flowfabric.core.rules.shared.mailbox import MAILBOX, find_mailbox, is_disca
 from flowfabric.core.rules.shared.mailbox_pages import signals_in
 from flowfabric.core.rules.shared.shares import gather
 from flowfabric.core.rules.signals.deliver import dedup_identities
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 LINGER_MS: Final = SIGNAL_DEDUP_TTL_MS
 

@@ -4,17 +4,13 @@ The delay of a step or a sleep is in its journal entry, which is rewritten so th
 again. The execution is then woken as its timer would wake it, so whatever else blocks it stays in force.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.failing import RunNowResult
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import EndDelaysArgs
-from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.records import Blocker, Execution, JournalRecord, Key, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.branches import wake
 from flowfabric.core.rules.shared.debounce import delayed_until
@@ -30,10 +26,7 @@ from flowfabric.core.rules.shared.transitions import (
 from flowfabric.core.rules.suspensions.resume import current_suspension
 from flowfabric.core.state import is_paused, public_state
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Blocker, Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def _reads(args: EndDelaysArgs) -> tuple[Key, ...]:

@@ -6,10 +6,8 @@ An append checks the execution's version but does not write the execution, so it
 commands that change the execution.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric import errors
 from flowfabric.contracts.limits import FRAME_BYTES_MAX, STREAM_RETENTION_MAXLEN
@@ -27,17 +25,13 @@ from flowfabric.contracts.streams import (
 from flowfabric.core.commands import ExpireLiveFramesArgs, Settled
 from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, StreamMeta, StreamSummary, key_for
+from flowfabric.core.records import Execution, Key, StreamMeta, StreamSummary, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.fencing import check_writes
 from flowfabric.core.rules.shared.transitions import regain_lease
 from flowfabric.core.streams import DURABLE, LIVE, SUMMARY, encode_frame, entry_id, stream_key
 from flowfabric.core.vocabulary import LeaseState
-from flowfabric.core.work import Trim
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Trim, Work
 
 PATCH_KIND: Final = "json-merge-patch"
 SUMMARY_WINDOW: Final = 64

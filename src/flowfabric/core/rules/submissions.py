@@ -1,9 +1,7 @@
 """Creating executions, and binding idempotency keys to them."""
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -70,9 +68,7 @@ from flowfabric.core.rules.shared.debounce import debounced_id_of, queue_submiss
 from flowfabric.core.rules.shared.locks import lock_blocker
 from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
 from flowfabric.core.state import is_terminal, public_state
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 KEY_RESERVATION_GRACE_MS: Final = 30_000
 """The length of each of the two grace periods before an unused idempotency key reservation is freed.

@@ -1,9 +1,8 @@
 """Saving and deleting tallies: the counts of finished executions, and the spending of budgets."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable
+from typing import Final
 
 from flowfabric.contracts.limits import DAY_MS, DIMENSIONS_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
@@ -21,11 +20,7 @@ from flowfabric.core.records import (
     tally_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 WRITERS_MAX: Final = 1_000
 """The number of writers that a shared tally remembers.

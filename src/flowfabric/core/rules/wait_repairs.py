@@ -7,14 +7,14 @@ A pass reads only the first 32 outstanding children of a group, since children s
 which loses an end together with its report.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from flowfabric.contracts.base import Command
+from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.commands import (
@@ -61,12 +61,7 @@ from flowfabric.core.rules.shared.transitions import CHANGED
 from flowfabric.core.state import is_terminal
 from flowfabric.core.topics import NOTES
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.contracts.branches import HeadroomWait
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 PASS_INTERVAL_MS: Final = 300_000
 """The time between the end of one pass over the waiting executions and the start of the next."""

@@ -16,21 +16,14 @@ A handler that waits for a flow watches its last open member. If members end in 
 handler; an earlier member would be cheaper to watch, but ``cancel_pending`` may spare it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.core.commands import FlagAwaitedArgs, Settled, SettleWaitersArgs, WakeWaiterArgs
-from flowfabric.core.records import Notes, Reply
+from flowfabric.core.records import Execution, Notes, Reply
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, ended_executions, wake
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.replies import decided_values
 from flowfabric.core.topics import NOTES
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 @rule(FlagAwaitedArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))

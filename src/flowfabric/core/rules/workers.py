@@ -9,10 +9,6 @@ Invariants:
   fail keeps working.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import check_capabilities
@@ -37,17 +33,14 @@ from flowfabric.core.commands import (
     RevokeDeadWorkersLeaseArgs,
     Settled,
 )
-from flowfabric.core.records import WorkerDeath, WorkerRegistration, key_for, worker_identity
+from flowfabric.core.records import Key, Lease, WorkerDeath, WorkerRegistration, key_for, worker_identity
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import has_lost_lease
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import mark_lease_lost
 from flowfabric.core.vocabulary import LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key, Lease
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 MISSED_HEARTBEATS = "missed_heartbeats"
 

@@ -5,34 +5,25 @@ commits and from other processes' notifications. The tracked state can miss work
 in transit. It is therefore used only for workers that will be woken when that notification arrives.
 """
 
-from __future__ import annotations
-
 import time
+from collections.abc import Iterable
 from itertools import groupby, product
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric import errors
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, eligible_row, index_rows
-from flowfabric.core.records import Execution, Payload, key_for
+from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, IndexRow, eligible_row, index_rows
+from flowfabric.core.records import Execution, Payload, Record, key_for
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.sizes import payload_bytes
-from flowfabric.stores.base import SMALL_BYTES_MAX
-from flowfabric.stores.notifications import queue_digest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Record
-    from flowfabric.core.work import WorkingSet
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims.queue_names import QueueMatcher
-    from flowfabric.stores.base import Store
-    from flowfabric.stores.notifications import Arrival
+from flowfabric.stores.base import SMALL_BYTES_MAX, Store
+from flowfabric.stores.notifications import Arrival, queue_digest
+lazy from flowfabric.core.work import WorkingSet
+lazy from flowfabric.engine.cache import RecordCache
+lazy from flowfabric.engine.claims.queue_names import QueueMatcher
 
 FOLLOWED_S: Final = 1.5
 """How long the in-memory copy of a queue is trusted after the queue was read.

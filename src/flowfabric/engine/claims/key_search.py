@@ -8,19 +8,14 @@ executions nor all keys.
 Claims still block the skipped executions, because every claim pays for this search until all are blocked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
+from collections.abc import Iterable
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.indexes import ELIGIBLE, ELIGIBLE_BY_KEY, KEY_DIGITS, KEY_GROUP_DIGITS, KEYED, key_scope
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.stores.base import Store
+lazy from flowfabric.stores.base import Store
 
 DIGITS: Final = "0123456789abcdef"
 NODES_MAX: Final = 512

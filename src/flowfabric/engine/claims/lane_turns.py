@@ -5,26 +5,19 @@ its turn on, because the next start is its own anyway. The tenants' first execut
 queues, and only while more executions wait than a claim will take.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from flowfabric import errors
 from flowfabric.core.indexes import KEY_DIGITS, TURNS, index_scope, short_digest
 from flowfabric.core.records import Payload, key_for
 from flowfabric.engine.claims.arrivals import Candidate
-from flowfabric.engine.claims.tenants import TurnContext, drop_stale, load_waiting
-from flowfabric.stores.base import ROWS_RESERVED_MS, SMALL_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims.tenants import Rounds, Turn
-    from flowfabric.stores.base import Commit
+from flowfabric.engine.claims.tenants import Rounds, Turn, TurnContext, drop_stale, load_waiting
+from flowfabric.stores.base import ROWS_RESERVED_MS, SMALL_BYTES_MAX, Commit
+lazy from flowfabric.engine.cache import RecordCache
 
 READ_AHEAD_MAX: Final = 128
 READ_AHEAD_S: Final = ROWS_RESERVED_MS / 1_000

@@ -4,17 +4,11 @@ Nobody waits for such a worker until it claims, renews or releases a lease. It m
 Every process learns both facts from the same notices, so the processes keep agreeing on the order.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from flowfabric.engine.claims.roster import delay_ms
-from flowfabric.stores.notifications import lease_holder_digest
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.stores.notifications import Notice
+from flowfabric.stores.notifications import Notice, lease_holder_digest
 
 SKIPPED_S: Final = 30.0
 """How long a worker is skipped at most. The notice of its next lease may be lost."""

@@ -1,16 +1,11 @@
 """The limit on the executions of one claim that each need a process of the worker's pool."""
 
-from __future__ import annotations
-
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from flowfabric.core.records import HANDLER, handler_for
 from flowfabric.engine.claims.queue_names import kind_in
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork
-    from flowfabric.engine.claims.arrivals import Candidate
+lazy from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork
+lazy from flowfabric.engine.claims.arrivals import Candidate
 
 
 class ProcessLimit:

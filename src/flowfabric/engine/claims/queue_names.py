@@ -7,20 +7,15 @@ next position at which such a queue could exist. The number of reads in a scan t
 of these positions, not on the total number of queues.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
+from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, index_scope
 from flowfabric.core.journal.journal_formats import ALL_FORMATS
 from flowfabric.core.records import HANDLER, VERSION_MARK, Execution, handler_for, key_for
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from flowfabric.stores.base import Store
+lazy from flowfabric.stores.base import Store
 
 LAST: Final = "\x7f"
 """A string that sorts after every lane name, since lane names are printable ASCII."""

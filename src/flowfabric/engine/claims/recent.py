@@ -1,7 +1,5 @@
 """Bounded maps that keep their most recently used entries."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 K = TypeVar("K")

@@ -4,16 +4,13 @@ A batch of claims has no single record that could keep its request id, so the re
 Missing one, for example on another server, only leaves its executions idle until their leases expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork
-    from flowfabric.core.work import Envelope
+lazy from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork
+lazy from flowfabric.core.work import Envelope
 
 KEPT_S: Final = 60.0
 WORKERS_MAX: Final = 1_024

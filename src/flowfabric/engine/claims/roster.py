@@ -4,24 +4,19 @@ Every process computes the same order from the worker registry by rendezvous has
 assign the work. The order is only a hint: if the registry is outdated, a claim is late or conflicts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, WORKERS
 from flowfabric.core.journal.journal_formats import registered_formats
 from flowfabric.core.records import WorkerRegistration, key_for
 from flowfabric.engine.claims.queue_names import QueueMatcher
+from flowfabric.stores.base import Store
 from flowfabric.stores.notifications import worker_digest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.stores.base import Store
 
 TURN_MS: Final = 40
 """The delay between two turns. It is long enough for a claim and its notice on a store in another zone."""

@@ -6,13 +6,12 @@ its queues, waits for its turn only if it has a slot to spare. Workers of the co
 and nobody waits for a worker that has missed its turn (see ``missed_turns``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, eligible_scope
@@ -21,18 +20,20 @@ from flowfabric.core.topics import REGISTRY
 from flowfabric.engine.claims.missed_turns import MissedTurns
 from flowfabric.engine.claims.roster import REMEMBERED_MAX, Roster, delay_ms
 from flowfabric.engine.notifications.topics import CLAIMABLE, REMOTE_WORKERS
-from flowfabric.stores.base import ROWS_RESERVED_MS
-from flowfabric.stores.notifications import NO_CHANGE, Notice, notice_of, queue_digest, row_digest, taken_by
+from flowfabric.stores.base import ROWS_RESERVED_MS, Commit, Store
+from flowfabric.stores.notifications import (
+    NO_CHANGE,
+    Arrival,
+    Notice,
+    notice_of,
+    queue_digest,
+    row_digest,
+    taken_by,
+)
 from flowfabric.stores.topics import topic_digest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.engine.claims.arrivals import Candidate
-    from flowfabric.engine.claims.planner import ClaimPlanner
-    from flowfabric.engine.notifications.notifier import Notifier, Subscription
-    from flowfabric.stores.base import Commit, Store
-    from flowfabric.stores.notifications import Arrival
+lazy from flowfabric.engine.claims.arrivals import Candidate
+lazy from flowfabric.engine.claims.planner import ClaimPlanner
+lazy from flowfabric.engine.notifications.notifier import Notifier, Subscription
 
 WAITING_MAX: Final = 512
 """The maximum number of executions that wait for a turn. Further executions are passed on at once."""

@@ -1,10 +1,9 @@
 """The due entries of a background duty's index, and the order in which they are processed."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from flowfabric import errors
 from flowfabric.contracts.ids import partition_of
@@ -12,13 +11,9 @@ from flowfabric.core.indexes import timers_of
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.shared.debounce import submission_order
 from flowfabric.core.vocabulary import LockPhase
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.cache import RecordCache
+lazy from flowfabric.engine.duties.table import Duty
+lazy from flowfabric.stores.base import Store
 
 log = logging.getLogger("flowfabric.scanners")
 

@@ -1,14 +1,13 @@
 """The loop that runs each background duty."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
 from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.engine.duties.entries import entries_of
@@ -18,15 +17,11 @@ from flowfabric.engine.duties.sweeps import process_entries, sweep_chore, sweep_
 from flowfabric.engine.duties.table import DUTIES, Duty, under_periods
 from flowfabric.engine.duties.timers import OwnTimers
 from flowfabric.engine.duties.watch import Watch
+from flowfabric.engine.notifications.notifier import Subscription
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.outages import LOCKED_RETRY_S
 from flowfabric.stores.scan import scan_view
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.notifications.notifier import Subscription
+lazy from flowfabric.engine.engine import Engine
 
 log = logging.getLogger("flowfabric.scanners")
 

@@ -3,34 +3,26 @@
 The view may be a minute old. That only delays a sweep, which reads the periods again before it removes.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from flowfabric.core.indexes import DUTY_WORKERS
 from flowfabric.core.records import StoredPeriods, WorkerRegistration
-from flowfabric.core.retention import KEEP_ALL
+from flowfabric.core.retention import KEEP_ALL, RetentionPolicy
 from flowfabric.core.topics import DUTY_RANKS, RETENTION_PERIODS
-from flowfabric.engine.duties.table import under_periods
+from flowfabric.engine.duties.table import Duty, under_periods
 from flowfabric.engine.notifications.topics import due_topic
-from flowfabric.engine.operations.lists import load_all, members
+from flowfabric.engine.operations.lists import Row, load_all, members
 from flowfabric.engine.operations.retention_periods import (
     WORKERS_MAX,
     declare_periods,
     load_periods,
     warn_of_shorter_periods,
 )
+from flowfabric.stores.base import Store
 from flowfabric.util.user_warnings import current_log
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from flowfabric.core.retention import RetentionPolicy
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.operations.lists import Row
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.engine import Engine
 
 READ_INTERVAL_MS: Final = 60_000
 """The time between two reads of the periods, unless a notice announces a change."""

@@ -8,22 +8,18 @@ A dead worker loses the lead to the next worker that starts, or when its registr
 down hands the lead over at once, or within two seconds on PostgreSQL without ``LISTEN``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.indexes import DUTY_WORKERS
 from flowfabric.core.records import worker_identity
 from flowfabric.core.topics import DUTY_RANKS
 from flowfabric.engine.notifications.topics import DUE
-
-if TYPE_CHECKING:
-    from flowfabric.engine.engine import Engine
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.engine import Engine
+lazy from flowfabric.stores.base import Store
 
 LEADER, DEPUTY, STANDBY = range(3)
 TICK_MS: Final = 2_000

@@ -1,25 +1,20 @@
 """One sweep of a background duty: a command for each entry that is due."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric.core.indexes import ACTIVE
 from flowfabric.engine.duties.entries import DueEntry, entries_of, in_batches
+from flowfabric.engine.duties.ranks import Rank
+from flowfabric.engine.duties.table import Duty
 from flowfabric.engine.operations.lists import LAST, index_pages, index_scopes_in
 from flowfabric.engine.outages import is_locked
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.engine.duties.ranks import Rank
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.engine import Engine
 
 BACKLOG_MS: Final = 4_000
 BACKLOG_ROWS: Final = 250

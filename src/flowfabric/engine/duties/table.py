@@ -1,10 +1,8 @@
 """The definitions of all background duties. Each names an index of due entries and a command to run."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +13,7 @@ from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason, P
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.suspensions import ExpireSuspensionArgs
 from flowfabric.core import commands, indexes
+from flowfabric.core.records import StoredPeriods
 from flowfabric.core.retention import KEEP_ALL, RetentionPolicy
 from flowfabric.core.rules.submissions import KEY_RESERVATION_GRACE_MS
 from flowfabric.engine.operations.log_retention import first_to_trim, trim_log
@@ -39,12 +38,8 @@ from flowfabric.engine.operations.retention_sweeps import (
 from flowfabric.engine.operations.rounds import sweep_command
 from flowfabric.engine.operations.schedules import rewind_schedules
 from flowfabric.engine.operations.wait_repairs import repair_waits
-from flowfabric.stores.base import split_tag
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import StoredPeriods
-    from flowfabric.engine.engine import Engine
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store, split_tag
+lazy from flowfabric.engine.engine import Engine
 
 HEADROOM_PAGES: Final = 100
 """The maximum number of pages of blocked executions that one sweep unblocks per budget or quota."""

@@ -4,17 +4,12 @@ The engine knows these timers from its own commits, so it fires them without rea
 a short cut: the rules decide whether a timer is due, and the regular sweeps find every timer in the index.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.indexes import DUE_EXECUTION
-from flowfabric.engine.notifications.notifier import NEAR_MS
-
-if TYPE_CHECKING:
-    from flowfabric.engine.notifications.notifier import Subscription
-    from flowfabric.stores.base import Commit
+from flowfabric.engine.notifications.notifier import NEAR_MS, Subscription
+lazy from flowfabric.stores.base import Commit
 
 TIMERS_MAX: Final = 1_024
 """The maximum number of timers in memory. A further timer starts a sweep, which finds it in the index."""

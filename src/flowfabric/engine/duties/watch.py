@@ -5,23 +5,18 @@ thousands twice is not. Workers share a chore's backlog by a hash of the ids, be
 remove what many finish.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.engine.claims.roster import LAST_TURN, delay_ms
-from flowfabric.engine.duties.ranks import DEPUTY, LEADER, STANDBY
+from flowfabric.engine.duties.ranks import DEPUTY, LEADER, STANDBY, Rank
 from flowfabric.engine.duties.sweeps import BACKLOG_MS, BACKLOG_ROWS
+from flowfabric.engine.duties.table import Duty
 from flowfabric.engine.operations.lists import LAST, Row
-
-if TYPE_CHECKING:
-    from flowfabric.engine.duties.ranks import Rank
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.engine import Engine
 
 PATIENCE_MS: Final = {DEPUTY: 0, STANDBY: 250}
 """How long an overdue entry must stay first before a process concludes that no other one is sweeping."""

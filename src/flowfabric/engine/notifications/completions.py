@@ -5,23 +5,18 @@ notice would trigger all these reloads. The awaited executions are therefore loa
 waiters of finished executions are woken. With few waiters, it is just as fast to wake them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Sequence
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.state import is_terminal
 from flowfabric.core.topics import ENDED, ended_topic
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from flowfabric.engine.notifications.notifier import Notifier
-    from flowfabric.engine.outages import FaultLog
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.engine.outages import FaultLog
+lazy from flowfabric.stores.base import Store
 
 FEW: Final = 8
 """The largest number of awaited executions for which a change in the store simply wakes every waiter.

@@ -1,25 +1,19 @@
 """In-process publish and subscribe. A notification carries no data; it only prompts a fresh read."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol, Self
+from typing import Final, Protocol, Self
 
-from flowfabric.core.indexes import DUE_EXECUTION, ELIGIBLE, LANES, NAMES, OUTBOX, SEPARATOR
+from flowfabric.core.indexes import DUE_EXECUTION, ELIGIBLE, LANES, NAMES, OUTBOX, SEPARATOR, IndexRow
 from flowfabric.core.topics import DUTY_RANKS, EVENTS
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.notifications.topics import CLAIMABLE, DUE, FOREIGN, claimable_topic, due_topic
 from flowfabric.stores.topics import topic_digest, topics_of_commit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-    from collections.abc import Set as AbstractSet
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.stores.base import Commit
+lazy from flowfabric.stores.base import Commit
 
 SCOPES_MAX: Final = 4_096
 NEAR_MS: Final = 5_000

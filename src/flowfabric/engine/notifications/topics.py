@@ -1,7 +1,5 @@
 """The names of the topics that stay within one process. Those that notices carry are in ``core.topics``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CLAIMABLE: Final = "claimable/"

@@ -1,24 +1,18 @@
 """Background tasks that detect other processes' commits, and changes in the store's durability or format."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from flowfabric import errors
 from flowfabric.engine.notifications.topics import CLAIMABLE
-from flowfabric.stores.notifications import ANY_CHANGE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.engine.notifications.completions import CompletionWaiters
-    from flowfabric.engine.notifications.notifier import Notifier
-    from flowfabric.engine.outages import FaultLog
-    from flowfabric.stores.base import Store
-    from flowfabric.stores.notifications import Notice
+from flowfabric.stores.base import Store
+from flowfabric.stores.notifications import ANY_CHANGE, Notice
+lazy from flowfabric.engine.notifications.completions import CompletionWaiters
+lazy from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.engine.outages import FaultLog
 
 ATTEST_S: Final = 60
 """The interval between checks of the store's durability."""

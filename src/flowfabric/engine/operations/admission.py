@@ -7,27 +7,26 @@ capacity). All other claims, including those of executions without budgets or qu
 cost.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final, TypeVar
+from collections.abc import Sequence
+from typing import Final, TypeVar
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueClaimGrantOutcome
 from flowfabric.contracts.quotas import CheckAdmissionArgs
-from flowfabric.core.commands import BlockedForHeadroom, BlockForHeadroomArgs, UnblockWaiterArgs
-from flowfabric.core.records import Budget, Execution, QuotaPolicy, key_for
+from flowfabric.core.commands import (
+    BlockedForHeadroom,
+    BlockForHeadroomArgs,
+    ClaimCandidateArgs,
+    ClaimCandidateResult,
+    UnblockWaiterArgs,
+)
+from flowfabric.core.records import Budget, Execution, Key, QuotaPolicy, Record, key_for
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.engine.operations.registry import decide_one, operation
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.commands import ClaimCandidateArgs, ClaimCandidateResult
-    from flowfabric.core.records import Key, Record
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.engine")
 

@@ -1,18 +1,14 @@
 """Operations that describe the engine itself: ping and capabilities."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.backend import BackendCapabilities, CapabilitiesArgs, PingArgs, Pong
 from flowfabric.core.records import KEYRING_ID, Keyring, key_for
 from flowfabric.core.registry import RULES
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.operations.registry import OPERATIONS, operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 ABILITIES: Final = {
     "budget_admin": "create_budget",

@@ -4,10 +4,9 @@ Waiting executions are offered the free room with tenants in turn, and otherwise
 began to wait. The rule ``offer_room`` decides which of them fit.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -30,11 +29,7 @@ from flowfabric.engine.operations.parked_waiters import ParkedWaiters
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.waking import ACTOR, any_failed, execute_one, unblock_waiters
 from flowfabric.engine.outages import is_locked
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.engine.context import OutboxContext
+lazy from flowfabric.engine.context import OutboxContext
 
 PAGE: Final = 100
 _DONE: Final = Settled(action="done")

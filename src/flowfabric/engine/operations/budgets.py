@@ -1,10 +1,8 @@
 """Listing budgets and their top spenders."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.spending import (
@@ -23,6 +21,7 @@ from flowfabric.core.records import (
     Budget,
     BudgetLedger,
     BudgetUsage,
+    Execution,
     budget_identity,
     key_for,
     share_keys,
@@ -30,16 +29,13 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.budgets.manage import applies_to, shown_times
 from flowfabric.core.rules.shared.shares import with_shares
 from flowfabric.core.waiting_causes import awaited_budget
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes
 from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.shares import add_shares
 from flowfabric.stores.scan import rows_of
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 PAGE: Final = 500
 WAITING_COUNTED: Final = 1_000

@@ -8,14 +8,13 @@ A question about at most 1,000 runs remembers which they were. Without that, tim
 its ``state`` and returned is skipped, and a tag that was set since goes unnoticed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.blocking import PauseExecutionArgs, UnpauseExecutionArgs
 from flowfabric.contracts.bulk import (
     AdvanceBulkArgs,
@@ -29,15 +28,17 @@ from flowfabric.contracts.bulk import (
     StartBulkArgs,
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState, TerminalOutcome
 from flowfabric.contracts.waivers import WaiveExecutionArgs, WaiverEffect
 from flowfabric.core import indexes
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.filters import ended_or_created_at, matching_since
-from flowfabric.core.outlines import MATCHING_SINCE_FIELDS
+from flowfabric.core.outlines import MATCHING_SINCE_FIELDS, Outline
 from flowfabric.core.records import Bulk, BulkProgress, spread_identity
 from flowfabric.core.rules.bulk import view_of
 from flowfabric.core.state import is_paused, is_terminal, public_state
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.deletions import delete_executions
 from flowfabric.engine.operations.lists import (
     EXAMINED_PER_CALL,
@@ -49,13 +50,7 @@ from flowfabric.engine.operations.lists import (
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.engine.operations.replay_order import in_replay_order
 from flowfabric.engine.operations.search import Search, summarize
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.filters import ExecutionFilter
-    from flowfabric.core.outlines import Outline
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 ROUND: Final = 256
 REFUSALS_KEPT: Final = 100

@@ -1,22 +1,16 @@
 """Reading the children of an execution."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenArgs
 from flowfabric.core.indexes import CHILDREN
 from flowfabric.core.projection import project
 from flowfabric.core.records import ExecutionCost
 from flowfabric.core.state import public_state
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import load_all, load_executions
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.shares import add_shares
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 
 @operation(ListChildrenArgs)

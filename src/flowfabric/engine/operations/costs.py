@@ -4,26 +4,22 @@ An execution's total includes its descendants, so a selected execution is skippe
 matches the filter too. That test reads the ancestors themselves, so it does not depend on the pages' order.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.spending import CostsPage, SumCostsArgs
 from flowfabric.core.records import ExecutionCost, Sharing
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import load_all, load_many, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import Search
 from flowfabric.engine.shares import add_shares
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 RUNS_PER_CALL: Final = 3_000
 _CURSOR: Final = re.compile(r"([0-9]{1,15})@(.+)")

@@ -1,10 +1,9 @@
 """Counting executions. If an index covers the whole filter, its rows are counted without loading records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -29,6 +28,7 @@ from flowfabric.core.indexes import TALLIES
 from flowfabric.core.outlines import FIELDS_OF_CONDITION
 from flowfabric.core.records import Tally, TallyRow, tally_identity
 from flowfabric.core.state import public_state
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.cursors import format_cursor
 from flowfabric.engine.operations.lists import (
     INDEXES_OF_STATE,
@@ -43,12 +43,7 @@ from flowfabric.engine.operations.lists import (
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import BY_SUBMISSION, SORTED_MAX, Plan, Search, row_of
 from flowfabric.engine.tallies import HOUR_MS, MINUTE_MS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 TALLIES_READ_MAX: Final = 5_000
 COUNT_MAX: Final = 10_000

@@ -4,17 +4,12 @@ A list cursor holds the sort value and the record id of the last row returned. A
 the store and a position in the store's event log.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from flowfabric.contracts.handles import TAG_BYTES
+from flowfabric.contracts.handles import TAG_BYTES, BackendTag
 from flowfabric.errors import InvalidEventCursor, InvalidInput
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.handles import BackendTag
 
 _DIGITS_MAX: Final = 18
 """The maximum number of digits in a cursor's sort value, which must fit into a 64-bit integer."""

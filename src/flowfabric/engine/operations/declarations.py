@@ -1,19 +1,13 @@
 """Listing handler declarations."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.contracts.declarations import DeclarationInfo, DeclarationsPage, ListDeclarationsArgs
 from flowfabric.core.indexes import DECLARATIONS
 from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import load_all
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 
 @operation(ListDeclarationsArgs)

@@ -8,10 +8,9 @@ A deleted run's ended forks stay, but a replay that needs its data is refused or
 ``is_partial`` means that a flow was deleted except for descendants that belong to the flow that it names.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs, ExecutionsDeleted
@@ -29,6 +28,7 @@ from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, in_fl
 from flowfabric.core.rules.joined_keys import joined_keys_scope
 from flowfabric.core.rules.retention import KEPT, is_child_of
 from flowfabric.core.state import is_terminal
+from flowfabric.core.work import Envelope
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.operations.lists import (
     load_all,
@@ -42,12 +42,7 @@ from flowfabric.engine.operations.reindex import key_reservation_pages
 from flowfabric.engine.operations.retention import remove_all
 from flowfabric.engine.operations.trees import dependant_pages, readers_of, walk_tree
 from flowfabric.stores.scan import key_pages
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 PAGE: Final = 256
 REMOVED_AT_ONCE: Final = 32

@@ -6,10 +6,8 @@ stop an autoscaler, and a million sleeping runs cost nothing.
 A run that ``block_route`` has blocked counts as demand, because only a worker's registration unblocks it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from flowfabric.contracts.demand import Demand, PendingWork, ReadDemandArgs, ReadPendingWorkArgs
 from flowfabric.core import indexes
@@ -18,14 +16,11 @@ from flowfabric.core.journal.journal_formats import claimed_formats
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.claims.queue_names import QueueMatcher, Requirements
 from flowfabric.engine.notifications.topics import due_topic
-from flowfabric.engine.operations.lists import LAST, closed_lanes_among, group_of, index_scopes_in
+from flowfabric.engine.operations.lists import LAST, Row, closed_lanes_among, group_of, index_scopes_in
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.engine.operations.lists import Row
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 DEMAND_MAX: Final = 20_000
 

@@ -6,11 +6,9 @@
 - Notifications only trigger a read. Polling every ``block_ms`` makes up for lost notifications.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Generic, Protocol, Self, TypedDict, TypeVar, Unpack
 
 import msgspec
 from msgspec.structs import replace
@@ -35,18 +33,15 @@ from flowfabric.contracts.events import (
 )
 from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
 from flowfabric.contracts.signals import SignalEffect
-from flowfabric.core.events import UNTRIMMED_FAMILIES
+from flowfabric.core.events import UNTRIMMED_FAMILIES, StoredEvent
 from flowfabric.core.topics import EVENTS, execution_topic, feed_topic, flow_feed_topic
 from flowfabric.engine.layers import EntryPoint
 from flowfabric.engine.operations.cursors import format_event_cursor, parse_event_cursor
 from flowfabric.engine.operations.lists import require_execution
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.events import StoredEvent
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.engine.notifications.notifier import Notifier
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
+lazy from flowfabric.engine.notifications.notifier import Notifier
 
 E = TypeVar("E", bound=FeedEvent, covariant=True)
 

@@ -3,11 +3,10 @@
 The number of reads does not depend on the size of the store.
 """
 
-from __future__ import annotations
-
 import itertools
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -43,6 +42,7 @@ from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind, Continuation
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.budgets import load_awaited_budget
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.locks import find_deadlock
@@ -51,12 +51,7 @@ from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.slots import WORKERS_MAX, live_workers, with_slots
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.engine.shares import add_shares
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 CHAIN_MAX: Final = 20
 """The maximum length of the chain of skipped executions that is followed to find the original failure."""

@@ -1,15 +1,11 @@
 """Counting the markers of failing executions that an earlier release has left behind."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core import indexes
 from flowfabric.core.outlines import FIELDS_OF_CONDITION
 from flowfabric.engine.operations.lists import load_outlines, members
-
-if TYPE_CHECKING:
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 CHECKED_MAX: Final = 1_000
 """The number of a namespace's markers that a gauge checks. Further markers are counted unchecked."""

@@ -1,9 +1,7 @@
 """Operations on whole flows: cancelling, replaying, reading the graph, and listing."""
 
-from __future__ import annotations
-
 from graphlib import TopologicalSorter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -49,6 +47,7 @@ from flowfabric.core.rules.flows.graph import (
 from flowfabric.core.rules.flows.joins import counted_as
 from flowfabric.core.rules.flows.members import CANCELLING, MEMBERS_SHOWN_MAX
 from flowfabric.core.state import public_state
+from flowfabric.core.work import Envelope
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.operations.bulk import REFUSALS_KEPT, refusals_among
 from flowfabric.engine.operations.lists import (
@@ -61,10 +60,7 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.stores.base import split_tag
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 MEMBERS_PER_BATCH: Final = 256
 FLOWS_EXAMINED_MAX: Final = 5_000

@@ -4,10 +4,8 @@ The step runs again, and so does every step of any branch that was recorded afte
 and new input are treated as in a replay. A flow member's fork is outside the flow, but has the same inputs.
 """
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
@@ -21,13 +19,11 @@ from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.forks import refuse_undone
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import index_pages, require_execution
 from flowfabric.engine.operations.registry import operation
 from flowfabric.stores.base import split_tag
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 ENTRIES_PER_COMMIT: Final = 256
 NAMES_SHOWN: Final = 50

@@ -1,9 +1,8 @@
 """Reading the journal of an execution."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -19,20 +18,15 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.journal.roles import is_order_name, unescape
-from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.records import Execution, JournalRecord, Record, key_for
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import load_executions
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.core.records import Record
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 PAGE_ENTRIES: Final = 256
 READ_AHEAD_ENTRIES: Final = 16

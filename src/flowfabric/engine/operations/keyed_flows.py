@@ -6,10 +6,6 @@ finds that deletion in progress helps to finish it, and then the submission's ru
 Holding the key for as long as a failed flow is kept would drop a month of submissions.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
@@ -17,15 +13,13 @@ from flowfabric.contracts.flows import FlowExists, SubmitFlowArgs, SubmitFlowRes
 from flowfabric.core.commands import CheckFlowArgs, RemoveFlowArgs
 from flowfabric.core.records import Flow, FlowProgress, flow_identity, key_for
 from flowfabric.core.retention import RetentionPolicy, derives_from_key, has_expired_key
+from flowfabric.core.work import Envelope
 from flowfabric.engine.ids import new_execution_id, new_flow_id
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
 from flowfabric.engine.operations.retention import members_hold, remove_flow_with_members
 from flowfabric.engine.operations.retention_periods import stored_policy
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 
 def has_flow_key(args: SubmitFlowArgs) -> bool:

@@ -1,9 +1,6 @@
 """Statistics by execution kind, read from the tallies of whole days and of the remaining hours."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
@@ -32,10 +29,8 @@ from flowfabric.core.rules.tallies import sum_by_kind
 from flowfabric.engine.operations.lists import load_all, namespaces_in
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.tallies import HOUR_MS
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 
 @operation(ListKindsArgs)

@@ -1,16 +1,11 @@
 """The index scopes of the executions that wait for a budget or a quota, which counts and lists share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.indexes import QUOTA_KEYS, RESUMING, SEPARATOR, WAITING, WANTED
 from flowfabric.core.records import QuotaPolicy
-from flowfabric.engine.operations.lists import load_all, members
-
-if TYPE_CHECKING:
-    from flowfabric.engine.context import Context
-    from flowfabric.engine.operations.lists import Scope
+from flowfabric.engine.operations.lists import Scope, load_all, members
+lazy from flowfabric.engine.context import Context
 
 SCOPES_MAX: Final = 1_000
 

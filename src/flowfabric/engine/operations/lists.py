@@ -5,13 +5,11 @@ cursor identifies the last row returned, so paging never repeats or skips a row 
 without a namespace sees all namespaces in every list.
 """
 
-from __future__ import annotations
-
 import heapq
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from itertools import product
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -37,10 +35,13 @@ from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.outlines import Outline, outline_type
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
+    AnyRecord,
     Execution,
     Flow,
     FlowMember,
+    Key,
     Lane,
+    Record,
     Suspension,
     decoder_of,
     key_for,
@@ -51,15 +52,9 @@ from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.registry import operation
 from flowfabric.errors import ExecutionNotFound, InvalidInput
-from flowfabric.stores.base import Store
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from flowfabric.core.records import AnyRecord, Key, Record
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import RecordStore
+from flowfabric.stores.base import RecordStore, Store
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 Row = tuple[int, str]
 """An index row: its sort value, and the id of the record that it refers to."""

@@ -1,9 +1,7 @@
 """Reading locks, and finding executions that wait for each other's locks."""
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.locks import (
@@ -30,6 +28,7 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.shared.locks import round_revision
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import LockPhase
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import (
     load_all,
@@ -41,11 +40,8 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import summarize
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 SEARCHED_MAX: Final = 50
 """The maximum number of executions that the search for a deadlock examines."""

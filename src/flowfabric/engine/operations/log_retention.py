@@ -1,10 +1,8 @@
 """Retention of the event log and of the operator log, which are trimmed from their start."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
@@ -13,12 +11,9 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.events import UNTRIMMED_FAMILIES, Family, StoredEvent
 from flowfabric.engine.operations.registry import execute_all
-
-if TYPE_CHECKING:
-    from flowfabric.engine.context import Context
-    from flowfabric.engine.operations.retention_periods import PeriodSource
-    from flowfabric.stores.base import Store
-
+lazy from flowfabric.engine.context import Context
+lazy from flowfabric.engine.operations.retention_periods import PeriodSource
+lazy from flowfabric.stores.base import Store
 
 EVENTS_PER_STEP: Final = 10_000
 FIRST_EVENTS: Final = 8

@@ -1,10 +1,8 @@
 """Reading an execution's log records."""
 
-from __future__ import annotations
-
 import logging
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -14,10 +12,8 @@ from flowfabric.core.projection import project
 from flowfabric.core.records import RunLog, StoredLogRecord, decoder_of
 from flowfabric.engine.operations.lists import load_one, require_execution
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 _CURSOR: Final = re.compile(r"([0-9]{1,10})-([0-9]{1,18})")
 

@@ -1,9 +1,7 @@
 """Reading the operator log, newest first, with one entry for each bulk action."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.events import (
     FROM_NOW,
@@ -13,17 +11,14 @@ from flowfabric.contracts.events import (
     OperatorLogPage,
     ReadOperatorLogArgs,
 )
-from flowfabric.core.events import Family, is_part_of_bulk
+from flowfabric.core.events import Family, StoredEvent, is_part_of_bulk
 from flowfabric.core.records import Bulk, spread_identity
 from flowfabric.engine.operations.events import position_of, typed_event
 from flowfabric.engine.operations.lists import ROWS_PER_READ, load_all, load_executions
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.events import StoredEvent
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 BULK_STARTED: Final = "bulk_started"
 

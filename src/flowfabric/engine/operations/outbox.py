@@ -5,11 +5,9 @@ quota has capacity again. The rows of the outbox indexes are the durable queue. 
 commit's new entries before it responds; background duties handle the rest, including those left by a crash.
 """
 
-from __future__ import annotations
-
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -37,19 +35,13 @@ from flowfabric.core.indexes import (
 from flowfabric.core.records import Execution, Key, Lock, LockRelease, Message, key_for
 from flowfabric.core.rules.shared.failure_hooks import FAILED
 from flowfabric.core.rules.shared.transitions import CHANGED
-from flowfabric.core.work import Envelope
+from flowfabric.core.work import Envelope, Work, WorkingSet
+from flowfabric.engine.claims.tenants import Rounds
 from flowfabric.engine.operations.unblock import release_blocked_work
 from flowfabric.engine.operations.waiters import wake_waiters
 from flowfabric.engine.outages import is_locked
 from flowfabric.engine.sizes import BATCH_MAX
-from flowfabric.stores.base import Store
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work, WorkingSet
-    from flowfabric.engine.claims.tenants import Rounds
-    from flowfabric.stores.base import Commit
+from flowfabric.stores.base import Commit, Store
 
 ACTOR: Final = "engine"
 ROUNDS_MAX: Final = 8

@@ -4,28 +4,22 @@ A submission by name learns of its policy only when its rule reads the handler d
 therefore goes to the ordinary rule first, which raises ``NeedsOverlap``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.executions import CancelExecutionArgs, CreateExecutionArgs
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import OVERLAP
 from flowfabric.core.indexes import LOCKED, locked_scope
 from flowfabric.core.rules.overlap import superseded_by
 from flowfabric.core.rules.submissions import NeedsOverlap
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import members
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.operations.submissions import Decider
-    from flowfabric.stores.base import Borrowed, Store
+from flowfabric.stores.base import Borrowed, Store
+lazy from flowfabric.engine.operations.submissions import Decider
 
 NEWEST_ROWS: Final = 8
 """The number of open executions that ``skip`` and ``Debounce`` consider, from the newest one."""

@@ -1,21 +1,17 @@
 """Finding the parents of the runs that match a filter, for a bulk action that leaves children out."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.bulk import ParentOfMatches, ParentsPreview, PreviewParentsArgs
 from flowfabric.contracts.states import TerminalOutcome
+from flowfabric.core.records import Execution
 from flowfabric.core.state import is_terminal
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import load_executions
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import Search, summarize
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 EXAMINED_MAX: Final = 200
 

@@ -1,21 +1,14 @@
 """Finding the waiters of a budget that could not start if they were woken, and so must keep no room."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.core.explain.facts import Facts
 from flowfabric.core.explain.workers import capable_workers
 from flowfabric.core.indexes import WORKERS, eligible_scope
-from flowfabric.core.records import Budget, Lane, budget_identity, lane_identity
+from flowfabric.core.records import Budget, Execution, Lane, budget_identity, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.state import is_paused
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.slots import WORKERS_MAX, lane_workers
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
 
 
 class ParkedWaiters:

@@ -7,9 +7,8 @@ A position is not stored, because it would change with every start. Lists carry 
 several reads.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric.contracts.explaining import ReadPositionArgs
 from flowfabric.contracts.limits import POSITION_MAX
@@ -22,6 +21,7 @@ from flowfabric.core.indexes import (
     RESUMING,
     TURNS,
     WAITING,
+    IndexRow,
     claim_order,
     eligible_row,
     eligible_scope,
@@ -31,9 +31,18 @@ from flowfabric.core.indexes import (
     turn_row,
 )
 from flowfabric.core.journal.journal_formats import registered_formats
-from flowfabric.core.records import Budget, Lock, LockWaiter, budget_identity, execution_of_ticket, key_for
+from flowfabric.core.records import (
+    Budget,
+    Execution,
+    Lock,
+    LockWaiter,
+    budget_identity,
+    execution_of_ticket,
+    key_for,
+)
 from flowfabric.core.state import first_blocker, is_paused
 from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.core.work import Envelope
 from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.operations.lists import (
     load_all,
@@ -45,14 +54,7 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.slots import live_workers
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 QUEUES_MAX: Final = 64
 """The maximum number of a lane's queues that are read."""

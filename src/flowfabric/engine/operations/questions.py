@@ -1,9 +1,8 @@
 """The inbox of open questions, which is read from dedicated indexes."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
 from flowfabric.core.filters import text_prefix
@@ -18,7 +17,7 @@ from flowfabric.core.questions import (
     people_missing,
     waits_for,
 )
-from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
+from flowfabric.core.records import Execution, Key, Payload, Question, Record, Signal, Waitpoint, key_for
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import (
     fill_page,
@@ -30,13 +29,8 @@ from flowfabric.engine.operations.lists import (
     namespaces_in,
 )
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.records import Key, Question, Record
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 PREVIEW_BYTES: Final = 512
 _WAITPOINTS_CHUNK: Final = 500

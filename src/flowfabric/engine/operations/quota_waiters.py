@@ -3,19 +3,15 @@
 Every second slot goes to the tenant whose turn it is, and the others go by priority and age.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.commands import ReadRoomArgs, Settled, SettleQuotaHeadroomArgs
 from flowfabric.core.indexes import RESUMING, WAITING
 from flowfabric.engine.claims.tenants import in_turns, verified
+from flowfabric.engine.operations.lists import Row
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.waking import any_failed, execute_one, unblock_waiters
-
-if TYPE_CHECKING:
-    from flowfabric.engine.context import OutboxContext
-    from flowfabric.engine.operations.lists import Row
+lazy from flowfabric.engine.context import OutboxContext
 
 PAGE: Final = 100
 STEPS_MAX: Final = 10

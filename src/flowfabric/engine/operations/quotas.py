@@ -1,11 +1,10 @@
 """Quota policies and their keys: admission in submission order, propagating new limits, and listing."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.quotas import (
@@ -32,11 +31,8 @@ from flowfabric.core.state import is_eligible
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import Row, load_all, load_executions, load_one, load_records, members
 from flowfabric.engine.operations.registry import execute_all, operation, unwrap
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 AHEAD_MAX: Final = 4
 """The maximum number of earlier executions in a quota's queue that are offered a slot before a candidate.

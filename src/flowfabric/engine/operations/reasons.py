@@ -4,10 +4,9 @@ The label is the text that all of a group's errors have in common. If there are 
 pattern by which they were grouped.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from collections.abc import Iterable
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -17,20 +16,15 @@ from flowfabric.core import filters, indexes
 from flowfabric.core.awaited_runs import with_first_cause
 from flowfabric.core.error_patterns import CHARS_COMPARED, coarse_pattern_of, common_text, pattern_of
 from flowfabric.core.journal.roles import step_title
-from flowfabric.core.outlines import FIELDS_OF_CONDITION
+from flowfabric.core.outlines import FIELDS_OF_CONDITION, Outline
 from flowfabric.core.state import is_paused, public_state
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.counts import COUNT_MAX
 from flowfabric.engine.operations.lists import EXAMINED_PER_CALL, Row, load_outlines, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import FAILED_STATES, Search
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.outlines import Outline
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 REASONS_MAX: Final = 100
 """The maximum number of distinct failure reasons that are read from the index of reasons.

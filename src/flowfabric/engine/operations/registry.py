@@ -4,20 +4,17 @@ An operation is registered for a command type and runs instead of that type's ru
 predicate is false for the command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.contracts.base import Command
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 C = TypeVar("C")
 R = TypeVar("R")
 
-OperationFunction: TypeAlias = "Callable[[Context, C, Envelope], Awaitable[R]]"
+type OperationFunction[C, R] = Callable[[Context, C, Envelope], Awaitable[R]]
 
 
 class Operation(NamedTuple):

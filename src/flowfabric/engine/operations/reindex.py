@@ -5,11 +5,10 @@ the oldest execution is indexed, and needs no progress record to survive an inte
 complete, searches use the older indexes.
 """
 
-from __future__ import annotations
-
 import logging
+from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.core.commands import IndexExecutionArgs, IndexKeyArgs
 from flowfabric.core.indexes import CREATED, DUE_KEY_RESERVATION
@@ -24,12 +23,8 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import execute_all, unwrap
 from flowfabric.errors import StoreCorrupt
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.scanners")
 

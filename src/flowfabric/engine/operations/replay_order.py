@@ -1,19 +1,14 @@
 """The order of a bulk replay: that of submission, with each flow member after its upstream members."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core import filters
-from flowfabric.core.records import Flow, FlowNode, flow_identity
+from flowfabric.core.records import Bulk, Execution, Flow, FlowNode, flow_identity
 from flowfabric.core.rules.shared.debounce import submission_order
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import load_all, load_executions
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Bulk, Execution
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 UPSTREAMS_MAX: Final = 1_024
 """The number of upstream members that a batch takes from later batches. Further ones keep their place."""

@@ -4,11 +4,10 @@ The rules decide; this module only looks up the records to delete. An interrupte
 of due entries, so the next sweep resumes it.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
@@ -50,13 +49,8 @@ from flowfabric.engine.operations.outbox import apply_pending_release, forget_pe
 from flowfabric.engine.operations.registry import decide_one, execute_all, operation, unwrap
 from flowfabric.engine.operations.trees import dependant_pages, readers_of, walk_tree
 from flowfabric.engine.removals import CHUNK_BYTES, chunk_fraction
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
-
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 RECORDS_PER_STEP: Final = 100
 """The maximum number of records of one execution or flow that one commit deletes."""

@@ -1,9 +1,8 @@
 """Retention sweeps: finding the executions and flows to examine, for the duties and for a requested pass."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -14,20 +13,15 @@ from flowfabric.core.commands import LogActArgs, RetentionSettled, TrimExecution
 from flowfabric.core.earlier_retention import FLOW_SCOPE, OWN_DATE_SCOPE
 from flowfabric.core.indexes import FLOW_RETENTION, RETENTION, RETENTION_RECHECK
 from flowfabric.core.records import FAILED_PERIOD, NO_PERIOD, ORDINARY_PERIOD, FlowProgress
-from flowfabric.core.retention import RECHECK_MS_MIN
+from flowfabric.core.retention import RECHECK_MS_MIN, RetentionPolicy
 from flowfabric.core.rules.retention import KEPT, policy_of
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import LAST, Row, index_pages, members
 from flowfabric.engine.operations.log_retention import trim_log
 from flowfabric.engine.operations.registry import execute_all, operation
 from flowfabric.engine.operations.retention import trim_executions
 from flowfabric.engine.operations.retention_periods import PeriodSource
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.retention import RetentionPolicy
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.retention")
 

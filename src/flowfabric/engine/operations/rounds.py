@@ -1,8 +1,7 @@
 """The parts of a restart that read many records: checking the children, and deleting earlier rounds."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.rounds import RequireEndedChildrenArgs
@@ -24,15 +23,11 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.rules.children import is_needed
 from flowfabric.core.state import is_terminal
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, load_one, members
 from flowfabric.engine.operations.registry import decide_one, operation
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 PAGE: Final = 256
 RECORDS_PER_COMMIT: Final = 32

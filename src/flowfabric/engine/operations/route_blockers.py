@@ -1,11 +1,10 @@
 """Unblocking executions that wait for a capable worker, or for code that fits their journal."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.policy import capabilities_match
 from flowfabric.core import indexes
 from flowfabric.core.commands import RetryHeldBackArgs, Settled, UnblockRouteArgs
@@ -16,12 +15,9 @@ from flowfabric.core.rules.executions.block import route_blocker
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.workers import RegisterWorkerArgs
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.contracts.workers import RegisterWorkerArgs
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 PAGE: Final = 250
 HELD_BACK_MAX: Final = 1_000

@@ -5,10 +5,8 @@ save a read, a claim keeps a prefetched journal that has a waiting sleep, so ``s
 of an execution that is being claimed at that moment.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.failing import RunNowArgs, RunNowResult
@@ -30,10 +28,8 @@ from flowfabric.core.vocabulary import Continuation
 from flowfabric.engine.operations.journal import PAGE_ENTRIES, name_and_ordinal
 from flowfabric.engine.operations.lists import index_pages, load_all, members
 from flowfabric.engine.operations.registry import decide_one, operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 READINGS_MAX: Final = 5
 """How often the journal is read if a handler keeps running in between. Then ``Contention`` is raised."""

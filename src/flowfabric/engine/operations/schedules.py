@@ -1,9 +1,7 @@
 """Listing schedules, and finding those that are ahead of a corrected clock."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.schedules import ListSchedulesArgs, SchedulesPage
@@ -15,10 +13,8 @@ from flowfabric.core.rules.schedules.manage import schedule_info
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import LAST, index_pages, load_all
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.scanners")
 

@@ -8,14 +8,14 @@ them can all miss it. They are therefore read from one snapshot. A *complete* se
 submission order, which never changes, and so finds every execution that matches from its start to its end.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_uuid
 from flowfabric.contracts.partitions import FLOW_PARTITIONS
 from flowfabric.contracts.reads import (
@@ -28,7 +28,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.indexes import SEPARATOR, index_scope
-from flowfabric.core.outlines import fields_of, required_bytes
+from flowfabric.core.outlines import Outline, fields_of, required_bytes
 from flowfabric.core.previews import input_preview
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Payload, flow_identity
@@ -37,6 +37,7 @@ from flowfabric.core.rules.shared.lost_steps import steps_not_undone
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import blocking_detail, is_paused, public_state
 from flowfabric.core.vocabulary import LeaseState
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations import lists
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes, quota_waiter_scopes
@@ -56,18 +57,11 @@ from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.reindex import Coverage, coverage_of
 from flowfabric.engine.operations.text_search import SEARCHED_FIELDS, search_text
 from flowfabric.errors import InvalidInput
+lazy from flowfabric.engine.context import Context
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Container
-
-    from flowfabric.contracts.filters import ExecutionFilter
-    from flowfabric.core.outlines import Outline
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-
-    Read = Callable[[Row | None, int], Awaitable[list[Row]]]
-    Keep = Callable[[list[Row], str | None], Awaitable[list[tuple[Row, Outline]]]]
-    """A function that loads the matches among some rows: outlines with the given fields, or whole if None."""
+type Read = Callable[[Row | None, int], Awaitable[list[Row]]]
+type Keep = Callable[[list[Row], str | None], Awaitable[list[tuple[Row, Outline]]]]
+"""A function that loads the matches among some rows: outlines with the given fields, or whole if None."""
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000

@@ -1,9 +1,8 @@
 """Time series for charts: the ends of each kind's runs and the spending of budgets, read from tallies."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric.contracts.filters import Since, parse_since
 from flowfabric.contracts.limits import DAY_MS, SAFE_INTEGER_MAX, TALLY_RETENTION_MS
@@ -21,12 +20,8 @@ from flowfabric.core.records import Tally, budget_tally_id, day_tally_id, hour_t
 from flowfabric.engine.operations.lists import load_all, namespaces_in
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.tallies import HOUR_MS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 HOURLY_MS_MAX: Final = 3 * DAY_MS
 

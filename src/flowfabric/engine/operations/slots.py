@@ -1,8 +1,7 @@
 """Gathering the facts about the workers that a queued execution waits for, and their slots."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -10,15 +9,10 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
 from flowfabric.core.explain.workers import capable_workers
 from flowfabric.core.indexes import ELIGIBLE, WORKER_LANES, WORKER_LEASES, index_scope
-from flowfabric.core.records import WorkerRegistration
+from flowfabric.core.records import Execution, WorkerRegistration
 from flowfabric.engine.operations.lists import load_all, load_outlines, members
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.records import Execution
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 WORKERS_MAX: Final = 200
 """The maximum number of a lane's workers that are examined to explain an execution's state."""

@@ -1,8 +1,6 @@
 """Listing an execution's recorded steps, in their order or by duration."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -10,16 +8,13 @@ from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
 from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.journal.roles import is_listed_step, shown_parts
-from flowfabric.core.records import JournalRecord, key_for
+from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.engine.operations.journal import PAGE_ENTRIES
 from flowfabric.engine.operations.lists import index_pages, load_all, require_execution
 from flowfabric.engine.operations.registry import operation
 from flowfabric.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 PAGE_BYTES: Final = 4 << 20
 """The size of the results after which a page ends."""

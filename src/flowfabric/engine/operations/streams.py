@@ -4,16 +4,14 @@ A read never returns a frame while an earlier frame could still be missing. To e
 stream's record first, and returns no frame newer than the latest frame listed in that record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.streams import (
     FRAMES_REMOVED,
     ReadFramesArgs,
@@ -40,13 +38,10 @@ from flowfabric.core.streams import (
     stream_key,
 )
 from flowfabric.core.topics import execution_topic
+from flowfabric.core.work import Envelope, Frame
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.registry import operation
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.cursors import StreamCursor
-    from flowfabric.core.work import Envelope, Frame
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 AFTER_ALL: Position = (POSITION_MAX, POSITION_MAX)
 

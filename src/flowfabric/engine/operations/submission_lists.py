@@ -10,39 +10,33 @@ are decided together, and the next ones wait for them. Different locks do not wa
 Different times for neighbours would lie in the past or the future, and would reorder other submitters' runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.core.payloads.key_templates import with_filled_templates
 from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.core.registry import execution_subject
 from flowfabric.core.rules.declarations import with_declared_lock
-from flowfabric.core.work import Series
+from flowfabric.core.work import Envelope, Series
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.submissions import bind_key, create_once, find_keyed, has_key, reserve_key
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 R = TypeVar("R")
 
 _OUTAGES: Final = errors.StoreUnreachable, errors.StoreTimeout
-_Requests: TypeAlias = "Sequence[tuple[Command[Any], Envelope]]"
+type _Requests = Sequence[tuple[Command[Any], Envelope]]
 
 
 def with_series(requests: Iterable[tuple[Command[R], Envelope]]) -> list[tuple[Command[R], Envelope]]:

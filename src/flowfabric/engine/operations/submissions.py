@@ -9,15 +9,15 @@ A failover of one shard can lose a reservation whose execution survives in anoth
 shards, the executions that have the key are therefore looked up first.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import (
     CreateExecutionArgs,
     CreateExecutionResult,
@@ -33,15 +33,10 @@ from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.declarations import without_input_check
 from flowfabric.core.rules.overlap import is_in_lock_partition
 from flowfabric.core.rules.submissions import request_digest
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.registry import operation, unwrap
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
+lazy from flowfabric.stores.base import Store
 
 R = TypeVar("R")
 

@@ -6,27 +6,22 @@ For a reader, values are masked before they are compared. Filtering the hits aft
 confirm a guess of a secret.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 import msgspec
 
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
+from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.core.outlines import Outline
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_text import WantedText
 from flowfabric.core.records import ExecutionResult, Payload, key_for
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.engine.value_masks import ValueMasks
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.contracts.reads import ListExecutionSummariesArgs
-    from flowfabric.core.outlines import Outline
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 BYTES_PER_CALL: Final = 4 * 1_024 * 1_024
 """The size of stored values after which a call reads no further execution."""

@@ -5,20 +5,15 @@ their input. Its *readers* are the executions that wait for a member, and the me
 retention both use this walk, so they agree on who needs an execution.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 from flowfabric.core.indexes import CHILDREN, WAITERS, index_scope
 from flowfabric.core.records import Execution
 from flowfabric.core.rules.retention import is_child_of, may_have_children
 from flowfabric.core.rules.shared.failure_hooks import possible_hook_ids
 from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 PAGE: Final = 256
 

@@ -1,28 +1,22 @@
 """Finding lost wake-ups, and the duty that sends them again. See ``core.rules.wait_repairs``."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.core.commands import AdvanceWaitScanArgs
 from flowfabric.core.indexes import BLOCKED, SUSPENDED
-from flowfabric.core.records import WAIT_SCAN_ID, Execution, Message, ScannedRow, WaitScan, key_for
+from flowfabric.core.records import WAIT_SCAN_ID, Execution, Key, Message, ScannedRow, WaitScan, key_for
 from flowfabric.core.rules.wait_repairs import PASS_INTERVAL_MS, TAKEOVER_MS, WakeUp, missing_wake_ups
 from flowfabric.core.work import Envelope, Missing, Work, WorkingSet
 from flowfabric.engine.observer import RepairObserver
 from flowfabric.engine.operations.lists import index_scopes_in
 from flowfabric.engine.operations.registry import unwrap
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from flowfabric.core.records import Key
-    from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.scanners")
 

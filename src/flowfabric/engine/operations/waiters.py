@@ -1,8 +1,6 @@
 """The cross-partition steps of waiting for another execution to finish. See ``core.rules.waiters``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.branches import SuspendBranchesArgs, SuspendBranchesResult
 from flowfabric.core.commands import (
@@ -18,10 +16,8 @@ from flowfabric.core.rules.branches import NotFlagged
 from flowfabric.core.topics import value_subject
 from flowfabric.engine.operations.lists import index_pages, load_one, members
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context, OutboxContext
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context, OutboxContext
 
 PAGE: Final = 100
 

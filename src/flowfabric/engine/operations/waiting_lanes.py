@@ -4,10 +4,8 @@ The indexes already separate a lane's executions by what they need of a worker a
 a sample of each scope shows the causes. Sleeping and suspended executions are not read.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,10 +15,12 @@ from flowfabric.core import indexes
 from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
 from flowfabric.core.explain.workers import capable_workers
 from flowfabric.core.indexes import SEPARATOR, index_scope
+from flowfabric.core.records import Execution, Lane
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.state import is_eligible, public_state
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.core.waiting_causes import causes_of, has_waited_long, likeness, needs_operator
+from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.budgets import load_awaited_budget
 from flowfabric.engine.operations.explain import (
     with_declared_capabilities,
@@ -34,11 +34,7 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.slots import WORKERS_MAX, live_workers, read_loads
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, Lane
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.engine.context import Context
 
 QUEUES_MAX: Final = 1_000
 """The number of scopes of each index that are examined."""

@@ -1,17 +1,12 @@
 """The commands with which the wakers of budgets and of quotas unblock executions."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
-
+from flowfabric.contracts.base import Command
 from flowfabric.core.commands import UnblockWaiterArgs
 from flowfabric.engine.operations.lists import Row, members
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.context import OutboxContext
+lazy from flowfabric.engine.context import OutboxContext
 
 ACTOR: Final = "headroom"
 

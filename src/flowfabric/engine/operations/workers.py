@@ -5,9 +5,7 @@ revoked one at a time, and each revocation checks the lease again. The death rec
 crash interrupts this work, a background duty finishes it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.workers import (
     ListWorkersArgs,
@@ -45,10 +43,8 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.engine.operations.route_blockers import unblock_for_worker
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Context
+lazy from flowfabric.core.work import Envelope
+lazy from flowfabric.engine.context import Context
 
 PAGE: Final = 100
 PAGES_MAX: Final = 100

@@ -1,12 +1,11 @@
 """The entries of ``celery beat`` as schedules. Each has a handler that sends the entry's message."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from datetime import UTC, timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from celery.schedules import crontab, schedule
 
@@ -16,16 +15,12 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.schedules import DeclareScheduleArgs
 from flowfabric.core.cron import scheduled_time
 from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.runs import cancel_run, current_runs, leased_engine
 from flowfabric.integrations.celery.sending import send_once
 from flowfabric.integrations.celery.store_calls import Caller, current_caller
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
-
-    from flowfabric.integrations.celery.attachment import Attachment
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -7,38 +7,33 @@ A worker looks for a revocation before each start, except right after the first 
 new. Such a run is older than any revocation of it, which would therefore have cancelled it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery.exceptions import ImproperlyConfigured
 from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.client.runs import Run
 from flowfabric.client.submissions import Submissions
 from flowfabric.contracts import CancelExecutionArgs, FindRunArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.payloads.celery_messages import ID_TAG
 from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.messages import report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
 from flowfabric.task.leases.lease import FRESH_S
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.client.runs import Run
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.integrations.celery.attachment import Attachment
+lazy from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric")
 

@@ -1,24 +1,20 @@
 """Checks that an app's messages go where a worker looks: not into a local file, and not past Celery's."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery import signals
 
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.task.process_setup import PoolProcess
 from flowfabric.util.addresses import is_loopback
 from flowfabric.util.constants import DEFAULT_URL
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.integrations.celery.attachment import Attachment
 
 log = logging.getLogger("flowfabric")
 

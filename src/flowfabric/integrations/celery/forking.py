@@ -4,15 +4,13 @@ The template is a copy of the worker after its start signals. As under Celery, i
 ``atexit`` functions that the import has registered. Each flushes Sentry and OpenTelemetry when it ends.
 """
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from importlib import import_module
-from typing import TYPE_CHECKING
 
 from flowfabric.frameworks.django import close_pools
 from flowfabric.integrations.celery import internals, settings
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.lifecycle import load_worker
 from flowfabric.stores.urls import has_open_file, is_server, store_for
 from flowfabric.task.process_main import serve_forked
@@ -20,12 +18,8 @@ from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+from flowfabric.worker.preloading import preload_modules
 from flowfabric.worker.release import loaded_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.integrations.celery.attachment import Attachment
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -62,8 +56,8 @@ def forking_pool(attachment: Attachment) -> Iterator[None]:
 
 def _import_for_pool(attachment: Attachment) -> None:
     """Import the pool's code, the store's driver and Celery's backend, so that the forks share them."""
-    import_module("flowfabric.integrations.celery.service")
     with suppress(Exception):  # Whoever needs the part that fails reports the error.
         if not is_server(url := attachment.access.app.url):
             store_for(url)
         internals.import_for_tasks(attachment.celery)
+    preload_modules()

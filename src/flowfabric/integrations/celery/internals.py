@@ -1,26 +1,31 @@
 """Every use of Celery's internals. A test fails if they change, and the extra allows only tested versions."""
 
-# ruff: noqa: SLF001, PLC0415 - these names are private, and senders need none of the worker's modules
-
-from __future__ import annotations
+# ruff: noqa: SLF001 - these names are private
 
 import logging
 import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from importlib import import_module
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from celery import _state, signals, states
 from kombu.utils.imports import symbol_by_name
+lazy from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+lazy from billiard.process import current_process
+lazy from celery.app import trace as tracing
+lazy from celery.app.defaults import DEFAULTS
+lazy from celery.backends.base import DisabledBackend
+lazy from celery.beat import Scheduler
+lazy from celery.utils import sysinfo
+lazy from kombu.utils.url import parse_url
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from flowfabric.integrations.celery.messages import Message
+lazy from flowfabric.integrations.celery.messages import Message
 
 PROTOCOL: Final = 2
 DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
@@ -71,8 +76,6 @@ def keep_beat_from_broker(app: Any) -> None:
 
 def broker_address(app: Any) -> tuple[str, str]:
     """Return the transport and the host of the first broker. The host is empty if the URL names none."""
-    from kombu.utils.url import parse_url
-
     given = app.conf.broker_write_url or ""
     url = given.partition(";")[0] if isinstance(given, str) else given[0]
     if "://" not in url:
@@ -117,8 +120,6 @@ def has_rpc_backend(app: Any) -> bool:
 
 def stored_state(backend: Any, task_id: str) -> str:
     """Return a task's state, which is ``PENDING`` without a result backend."""
-    from celery.backends.base import DisabledBackend
-
     state: str = (
         states.PENDING
         if isinstance(backend, DisabledBackend)
@@ -138,24 +139,19 @@ def mark_unstarted_as_revoked(app: Any, task_id: str) -> None:
 
 def load_tasks(app: Any, hostname: str) -> None:
     """Set Django up, import the tasks, and make the app that of every thread."""
-    from celery.app import trace
-
     app.loader.init_worker()
-    trace.setup_worker_optimizations(app, hostname)
+    tracing.setup_worker_optimizations(app, hostname)
     _state._set_task_join_will_block(_join_will_block)
 
 
 def import_for_tasks(app: Any) -> None:
     """Import the result backend, the broker's transport and Celery's events, before the pool is forked."""
-    import celery.events  # noqa: F401 - the sender imports it
-
+    import_module("celery.events")
     _ = app.backend, app.connection_for_write().get_transport_cls()
 
 
 def publish_index(index: int | None) -> None:
     """Give this pool process the index that ``current_process_index`` returns."""
-    from billiard.process import current_process
-
     current_process().index = index
 
 
@@ -167,16 +163,12 @@ def task_names(app: Any) -> set[str]:
 
 def changed_settings(app: Any, prefixes: tuple[str, ...]) -> set[str]:
     """Return the names with these prefixes of the settings that do not have Celery's default."""
-    from celery.app.defaults import DEFAULTS
-
     own = {name: default for name, default in DEFAULTS.items() if name.startswith(prefixes)}
     return {name for name, default in own.items() if (app.conf[name] or None) != (default or None)}
 
 
 def auto_concurrency(*, is_prefork: bool) -> int:
     """Return the size of a pool with ``worker_concurrency="auto"``, or 0 if this Celery lacks that value."""
-    from celery.utils import sysinfo
-
     budget = getattr(sysinfo, "cpu_budget", None)
     return 0 if budget is None else int(budget(use_cgroup_quota=is_prefork).count)
 
@@ -202,9 +194,6 @@ def routed_queue(app: Any, name: str, options: dict[str, Any] | None = None) -> 
 
 def beat_entries(app: Any) -> tuple[dict[str, Any], Callable[[Any], object]]:
     """Return the entries of ``celery beat`` by name, and the function that sends an entry's message."""
-    from celery.backends.base import DisabledBackend
-    from celery.beat import Scheduler
-
     scheduler = Scheduler(app, lazy=True)
     if not isinstance(app.backend, DisabledBackend):
         scheduler.install_default_entries(app.conf.beat_schedule)
@@ -270,10 +259,8 @@ class Traced(NamedTuple):
 
 def trace(app: Any, name: str, context: dict[str, Any], hostname: str) -> Traced:
     """Execute a task with Celery's tracer, which also stores its result and continues its canvas."""
-    from celery.app.trace import trace_task
-
     task, arguments = app.tasks[name], (context["id"], context["args"], context["kwargs"], context)
-    value, info, runtime_s, text = trace_task(task, *arguments, app=app, hostname=hostname)
+    value, info, runtime_s, text = tracing.trace_task(task, *arguments, app=app, hostname=hostname)
     if not info:
         return Traced(0, text, runtime_s)
     throws = tuple(task.throws) if isinstance(task.throws, (list, set)) else task.throws or ()
@@ -282,8 +269,6 @@ def trace(app: Any, name: str, context: dict[str, Any], hostname: str) -> Traced
 
 def info_of(error: BaseException) -> Any:
     """Return the ``ExceptionInfo`` of an exception."""
-    from billiard.einfo import ExceptionInfo
-
     try:
         raise error  # noqa: TRY301 - the class needs a traceback
     except BaseException:  # noqa: BLE001
@@ -292,8 +277,6 @@ def info_of(error: BaseException) -> Any:
 
 def error_of(info: Any) -> tuple[BaseException, str]:
     """Return the exception and the formatted traceback of an ``ExceptionInfo``."""
-    from billiard.einfo import ExceptionWithTraceback
-
     error = info.exception
     return error.exc if isinstance(error, ExceptionWithTraceback) else error, info.traceback
 
@@ -356,8 +339,6 @@ class Delivery:
 
     def receive(self, consumer: object) -> bool:
         """Announce the message, and return whether it may start, because it has not expired."""
-        from celery.app.trace import LOG_RECEIVED
-
         request = self.request
         data = {
             "id": request.id,
@@ -366,7 +347,7 @@ class Delivery:
             "kwargs": request.kwargsrepr,
             "eta": request.eta,
         }
-        _strategy_log.info(LOG_RECEIVED, data, extra={"data": data})
+        _strategy_log.info(tracing.LOG_RECEIVED, data, extra={"data": data})
         if request.expires and datetime.now(UTC) > request.expires:
             return False
         signals.task_received.send(sender=consumer, request=request)

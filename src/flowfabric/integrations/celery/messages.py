@@ -5,11 +5,9 @@ A replay begins with the first message. Its corrected input is a whole message, 
 arguments in any other body are shown as the sender's ``argsrepr`` and ``kwargsrepr``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from celery.exceptions import ImproperlyConfigured
@@ -18,9 +16,7 @@ from kombu.utils import json as kombu_json
 
 from flowfabric.core.payloads.celery_messages import NOTE, REPORT_PREFIX, StoredMessage, hidden_texts
 from flowfabric.util.redaction import MASK
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.leases import ClaimedWork
+lazy from flowfabric.contracts.leases import ClaimedWork
 
 _PICKLE: Final = "application/x-python-serialize"
 _TYPE_MARK: Final = "__type__"

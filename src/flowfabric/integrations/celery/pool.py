@@ -1,27 +1,22 @@
 """The threads and processes of a worker that serves a Celery app."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from celery import exceptions
 
 from flowfabric.frameworks.django import call_and_close
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.control import running_celery
 from flowfabric.integrations.celery.lifecycle import load_process
+from flowfabric.task.process_failures import LoadFailures
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.threads import ThreadPool
 from flowfabric.worker.executor import THREAD_PREFIX, THREADS_PER_RUN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.integrations.celery.attachment import Attachment
-    from flowfabric.task.process_failures import LoadFailures
 
 R = TypeVar("R")
 

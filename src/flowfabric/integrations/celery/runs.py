@@ -6,15 +6,13 @@ the loss of its worker, a chord's member fails even if the backend has its resul
 have been sent. ``task_received`` is sent when a message is due, and not for a revoked or expired one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from celery import states
 from msgspec.structs import replace
@@ -26,6 +24,7 @@ from flowfabric.contracts import (
     ReadExecutionStateArgs,
     WriteNotesArgs,
 )
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.states import AttemptType, PublicState
@@ -45,10 +44,7 @@ from flowfabric.task.calls.backoff import HINT_MS_MAX
 from flowfabric.task.leases.engine import LEASE_LOST, LeasedEngine
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.stored_errors.exceptions import summary
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.integrations.celery.pool import Pool
+lazy from flowfabric.integrations.celery.pool import Pool
 
 log = logging.getLogger("flowfabric.worker")
 

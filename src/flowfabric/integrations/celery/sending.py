@@ -1,16 +1,15 @@
 """Sending: Celery routes a message and fires its signals, and its producer submits a run."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from celery.exceptions import ImproperlyConfigured
@@ -19,24 +18,19 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.submissions import with_ascending_ids
-from flowfabric.contracts.executions import DeclaredPart
+from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.core.payloads.celery_messages import ID_TAG
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.messages import Message, message_of, report_kind
 from flowfabric.integrations.celery.store_calls import call_store, calling_run
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.integrations.celery.attachment import Attachment
+lazy from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric")
 

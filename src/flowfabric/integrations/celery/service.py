@@ -1,14 +1,13 @@
 """The part of a worker that serves a Celery app: its handlers, its pool and its signals."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from fractions import Fraction
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery import signals
 from celery.utils.time import rate
@@ -16,21 +15,17 @@ from celery.utils.time import rate
 from flowfabric import errors
 from flowfabric.client.declared_settings import inside_on_start
 from flowfabric.contracts.limits import PRIORITY_MAX
+from flowfabric.handlers import Handler
 from flowfabric.integrations.celery import beat, settings, unsupported
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.lifecycle import load_worker, start_pool
 from flowfabric.integrations.celery.messages import report_kind
 from flowfabric.integrations.celery.pool import Pool
 from flowfabric.integrations.celery.runs import RETRY_CATEGORY, WATCH_S, Runs, current_runs, deliver, report
 from flowfabric.integrations.celery.sending import require_supported
 from flowfabric.util.constants import DEFAULT_CONCURRENCY
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.handlers import Handler
-    from flowfabric.integrations.celery.attachment import Attachment
-    from flowfabric.worker.deadline import ShutdownDeadline
-    from flowfabric.worker.extensions import WorkerParts
+from flowfabric.worker.deadline import ShutdownDeadline
+from flowfabric.worker.extensions import WorkerParts
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,19 +1,13 @@
 """The choice of a worker's pool and of its order of queues from Celery's settings."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from celery.exceptions import ImproperlyConfigured
 
 from flowfabric.integrations.celery import internals
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.integrations.celery.attachment import Attachment
-
+from flowfabric.integrations.celery.attachment import Attachment
 
 POOLS: Final = {"prefork": True, "processes": True, "threads": False, "solo": False}
 """Whether each of Celery's pools that has a counterpart here uses processes."""

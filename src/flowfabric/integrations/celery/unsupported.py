@@ -3,22 +3,18 @@
 The tables list what is honoured or harmless, so that a setting which nobody has examined is named too.
 """
 
-from __future__ import annotations
-
 import logging
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+lazy from django.apps import apps
 
 from flowfabric.frameworks.django import is_django_ready
 from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.attachment import Attachment
 from flowfabric.integrations.celery.settings import POOLS, QUEUE_ORDERS
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from flowfabric.integrations.celery.attachment import Attachment
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -151,9 +147,7 @@ def _ignored_settings(attachment: Attachment) -> Iterator[tuple[str, str]]:
     )
     for name in sorted(changed - known):
         yield f"Celery's {name} is ignored", _ADVICE.get(name, _CHECK)
-    has_database_beat = is_django_ready() and import_module("django.apps").apps.is_installed(
-        "django_celery_beat"
-    )
+    has_database_beat = is_django_ready() and apps.is_installed("django_celery_beat")
     if has_database_beat and attachment.options.beat and "beat_scheduler" not in changed:
         yield "django-celery-beat is installed, but its entries are ignored", _ADVICE["beat_scheduler"]
     if attachment.worker.pool_cls not in POOLS:

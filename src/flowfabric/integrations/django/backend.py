@@ -3,8 +3,6 @@
 Workers run only tasks that their own code has declared. A name read from the store is never imported.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

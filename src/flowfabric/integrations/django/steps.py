@@ -1,13 +1,13 @@
 """Steps whose writes through Django's ORM are committed exactly once."""
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils import timezone
 
+from flowfabric import SyncTask, Task
 from flowfabric.errors import InvalidInput
 from flowfabric.task.calls.database_steps import (
     READ_SETTINGS,
@@ -18,11 +18,6 @@ from flowfabric.task.calls.database_steps import (
     have_settings_changed,
     needs_transactions,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric import SyncTask, Task
 
 P = ParamSpec("P")
 R = TypeVar("R")

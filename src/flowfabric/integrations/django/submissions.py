@@ -1,10 +1,8 @@
 """Submitting a handler as part of Django's transaction."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Never, TypeVar, Unpack, overload
+from typing import Any, Final, Never, TypeVar, Unpack, overload
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
@@ -13,20 +11,17 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from flowfabric import sync
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.client.runs import Run
+from flowfabric.client.submissions import SubmitOptions
 from flowfabric.client.uncommitted import Uncommitted, advice_for, uncommitted
 from flowfabric.contracts.executions import ExecutionDuplicate
 from flowfabric.errors import InvalidInput
-from flowfabric.handlers import require_handler, unbound
+from flowfabric.handlers import Handler, Target, require_handler, unbound
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.integrations.access import access_to
 from flowfabric.integrations.django.backend import backend_of, check_as_stored
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import require_one_input
-
-if TYPE_CHECKING:
-    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
-    from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.handlers import Handler, Target
+lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
 
 # ruff: noqa: SLF001 - a pending run is completed here, once its transaction has committed
 

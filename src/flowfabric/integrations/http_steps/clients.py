@@ -4,8 +4,6 @@ They override ``send`` instead of wrapping the transport. So redirects and the r
 happen inside the step, and the tokens in their responses are not recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

@@ -1,7 +1,5 @@
 """The credentials with which a request authenticates, found by their places in its headers and address."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -5,8 +5,6 @@ Redirects count only afterwards, and so can exceed a limit. A re-run skips an SD
 sync handler skips only those whose length a header sets, because a thread's sleep cannot be shortened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

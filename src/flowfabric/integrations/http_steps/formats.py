@@ -4,8 +4,6 @@ Only a provider's own paths and markers make a body an error or a truncated stre
 the response to any POST request, as gateways send it, but in that to a GET request only as part of an answer.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 Nothing here raises on a malformed or truncated body, and everything takes linear time.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

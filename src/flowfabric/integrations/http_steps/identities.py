@@ -9,8 +9,6 @@ another thread's request matches better. It then uses the recorded response, unl
 account. If equal requests cannot be told apart, a GET is sent again, and a POST holds the run back.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Container

@@ -4,8 +4,6 @@ Fetching a stored answer counts no tokens, unless it is that of a batch or a bac
 batches report none. A GET of anything else counts its reported usage only if the client has ``reserve``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

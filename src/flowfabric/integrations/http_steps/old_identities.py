@@ -4,8 +4,6 @@ Such a journal names a thread pool's request after a hash of its masked text. Th
 that hash. They are a part of the store format, and must not follow the masking of diagnostics.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Any, Final

@@ -4,8 +4,6 @@ A credential that a successful response repeats is stored as a placeholder, and 
 In an error response it is masked, because libraries quote such a response in their exceptions.
 """
 
-from __future__ import annotations
-
 import itertools
 import uuid
 import zlib

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - the libraries have no public way to build these parts of a response
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from types import ModuleType

@@ -1,18 +1,14 @@
 """Finding the credentials that a client's ``auth`` adds to a request, without sending that request."""
 
-from __future__ import annotations
-
 import inspect
 import uuid
+from collections.abc import Callable
 from contextlib import aclosing, closing, suppress
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.integrations.http_steps.identities import is_guessable
 from flowfabric.reruns.sync.threads import run_in_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 OWN_REQUESTS_MAX: Final = 5
 """How many requests an ``auth`` flow may make for a token. After that, the request stays without one."""

@@ -1,7 +1,5 @@
 """Working through a large body in slices, between which the event loop runs its other work."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A member such as ``type``, ``done`` or ``choices`` alone identifies nothing, because other feeds have it too.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The token counts in the responses of model providers. Every billed token counts once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -5,21 +5,15 @@ repeated after a crash, even the same body may arrive in other chunks. A reader 
 piece should therefore use ``aiter_lines`` or a fixed ``chunk_size``.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import Any
 
-from flowfabric.integrations.http_steps.recordings import FailedResponse
+from flowfabric.integrations.http_steps.recordings import FailedResponse, Recording
 from flowfabric.reruns.awaits import Join
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-    from types import ModuleType
-
-    from flowfabric.integrations.http_steps.recordings import Recording
-    from flowfabric.task.integration import LibraryStep
+lazy from flowfabric.task.integration import LibraryStep
 
 
 class Transfer:

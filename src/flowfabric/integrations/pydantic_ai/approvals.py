@@ -1,7 +1,5 @@
 """Asking people to approve an agent's tool calls."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from dataclasses import replace

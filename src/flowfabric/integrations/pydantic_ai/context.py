@@ -10,8 +10,6 @@ tasks change between versions of Pydantic AI, so they do not appear in journal n
   still run one at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar

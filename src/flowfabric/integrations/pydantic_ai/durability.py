@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - the integration uses the task's internals
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, Mapping
 from contextlib import ExitStack, suppress

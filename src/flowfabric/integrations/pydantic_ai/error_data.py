@@ -4,8 +4,6 @@ The journal masks texts in exceptions that look like credentials. It leaves this
 result, because the data is compressed.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any, Final
 

@@ -2,12 +2,10 @@
 
 # ruff: noqa: SLF001 - the integration uses the task's internals
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgspec
 from pydantic import JsonValue
@@ -23,9 +21,7 @@ from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.task import SignalTimeout
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.waitpoints import close_waitpoint
-
-if TYPE_CHECKING:
-    from flowfabric.app import FlowFabric
+lazy from flowfabric.app import FlowFabric
 
 PREFIX: Final = "ff_"
 """The prefix of resume tokens. Tokens with this prefix are masked in logs."""

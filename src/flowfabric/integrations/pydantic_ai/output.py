@@ -4,8 +4,6 @@ Otherwise Pydantic AI would process the recorded response again in every re-run.
 an output that does not survive a round trip through the journal, such as an open file.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -8,11 +8,10 @@ Anthropic's advisor tool and of responses that a ``FallbackModel`` rejects. An M
 do not count, and ``ImageGeneration`` reports no usage if it calls an image model directly.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic_ai.exceptions import (
     FallbackExceptionGroup,
@@ -22,10 +21,7 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.task.integration import PaidCall
+lazy from flowfabric.task.integration import PaidCall
 
 
 async def count_answer(paid: PaidCall, failed_attempts: Sequence[dict[str, Any]]) -> None:

@@ -4,8 +4,6 @@ The step works on a copy, so concurrent steps do not absorb each other's usage. 
 the step's result or exception, and reaches the agent when that does, in the first run as in a re-run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable
 from copy import copy
 from typing import Any, Final

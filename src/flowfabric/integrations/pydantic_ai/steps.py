@@ -1,7 +1,5 @@
 """Running an agent's model requests, tool calls and other operations as steps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import nullcontext, suppress

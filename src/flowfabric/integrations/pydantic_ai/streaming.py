@@ -3,8 +3,6 @@
 A cancellation or a timeout drops text that is not yet stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar

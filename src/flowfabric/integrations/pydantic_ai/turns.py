@@ -1,7 +1,5 @@
 """Keeping each tool call in its turn, so that changed tools neither run old calls nor swap their results."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final

@@ -14,8 +14,6 @@ This is a guess. A wrong "may call" keeps a worker slot for some minutes. A wron
 task's call until the handler's wait has ended, when the re-run starts the task again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import functools
@@ -23,6 +21,7 @@ import gc
 import inspect
 import sys
 from collections import deque
+from collections.abc import Iterator
 from contextvars import Context, ContextVar
 from itertools import islice
 from types import (
@@ -30,22 +29,18 @@ from types import (
     CellType,
     CodeType,
     CoroutineType,
+    FrameType,
     FunctionType,
     GeneratorType,
     MethodType,
     ModuleType,
 )
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from flowfabric.reruns.awaits import context_of, frames_of
 from flowfabric.reruns.lifetimes.services import TASK_MODULES, OwnTasks, module_of
 from flowfabric.util.libraries import library_folders
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import FrameType
-
-    from flowfabric.reruns.branches import Branch, BranchingRun
+lazy from flowfabric.reruns.branches import Branch, BranchingRun
 
 SEARCHED_MAX: Final = 2_000
 """How many objects are searched for a task. One that reaches more of the application's counts as busy."""

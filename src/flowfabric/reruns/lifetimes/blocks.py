@@ -4,20 +4,16 @@ A block that is entered without an exception looks like any other code at run ti
 second copy of a ``finally`` body for exceptions, and the exception table shows which lines that copy has.
 """
 
-from __future__ import annotations
-
+import asyncio
 import dis
 import sys
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from types import CodeType, FrameType
+from typing import Any, Final
 
 from flowfabric.reruns.awaits import frames_of
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Iterable, Iterator
-    from types import CodeType, FrameType
 
 EXIT_METHODS: Final = ("__exit__", "__aexit__")
 

@@ -6,17 +6,17 @@ frame's exception table. A frame has no cleanup only if that path consists of kn
 Python version can only make the answer more cautious.
 """
 
-from __future__ import annotations
-
+import asyncio
 import dis
 import gc
 from collections import ChainMap
+from collections.abc import Iterator
 from functools import lru_cache
-from types import AsyncGeneratorType, CellType, CoroutineType, GeneratorType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, GeneratorType, ModuleType
+from typing import Any, Final
 
 from flowfabric.reruns.awaits import GENERATOR_STEPS
-from flowfabric.reruns.branches import CoroutineWrapper
+from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper
 from flowfabric.reruns.lifetimes.blocks import (
     EXIT_METHODS,
     frames_of_task,
@@ -24,13 +24,6 @@ from flowfabric.reruns.lifetimes.blocks import (
     frames_outside_steps,
     is_in_block,
 )
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Iterator
-    from types import CodeType, FrameType
-
-    from flowfabric.reruns.branches import BranchingRun
 
 DottedName = tuple[str, ...]
 

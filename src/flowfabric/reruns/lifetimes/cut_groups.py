@@ -7,15 +7,11 @@ finished.
 A cut is detected in the rollback's re-run and is not stored, because a retry may complete the group.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.reruns.calls import next_tick
-
-if TYPE_CHECKING:
-    from flowfabric.reruns.branches import Branch
+lazy from flowfabric.reruns.branches import Branch
 
 
 class CutGroups:

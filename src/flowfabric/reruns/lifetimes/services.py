@@ -13,22 +13,18 @@ queue from outside, to one that is stored outside the handler's own variables, o
 these start. Neither reason applies in a finished step, or in a task group outside the handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect
 from collections import deque
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 from types import CodeType, CoroutineType, FrameType, FunctionType, MemberDescriptorType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import ref
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.reruns.branches import Branch, BranchingRun
+lazy from flowfabric.reruns.branches import Branch, BranchingRun
 
 SEARCH_DEPTH: Final = 4
 """How many attributes and keys are followed from a variable, as in ``app.state.tasks[key]``."""

@@ -1,17 +1,13 @@
 """The asyncio tasks that have outlived their handler's wait, and the warning if a re-run repeats one."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
+lazy import asyncio
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.util.user_warnings import origin, warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    import asyncio
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -5,20 +5,16 @@ not for a blocked thread. So ``sys.monitoring`` reports each ``yield`` inside ``
 ``yield`` or ``await`` in the process is reported once, and then runs at full speed.
 """
 
-from __future__ import annotations
-
 import atexit
 import inspect
 import sys
 from contextvars import ContextVar
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from types import CodeType
+from typing import Any, Final
 from weakref import WeakSet
 
 from flowfabric.reruns.lifetimes.cleanups import caught_at, cleanup_place_in
-
-if TYPE_CHECKING:
-    from types import CodeType
 
 _FREE_TOOL_IDS: Final = (4, 3)
 

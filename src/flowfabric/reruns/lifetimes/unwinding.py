@@ -8,21 +8,17 @@ A re-run starts those tasks again, so none of them may keep running, except thos
   return_exceptions=True)`` does, is cancelled at that call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt, Unwinding
 from flowfabric.reruns.lifetimes.services import OwnTasks
 from flowfabric.reruns.lifetimes.survivors import note_survivor
-
-if TYPE_CHECKING:
-    from flowfabric.reruns.branches import Branch, BranchingRun
+lazy from flowfabric.reruns.branches import Branch, BranchingRun
 
 AWAITED_S: Final = 0.5
 """How long the run keeps its worker slot for its cancelled tasks, and at a hand-over for a step's thread."""

@@ -3,18 +3,14 @@
 Both functions put their futures into sets. In handler code, a hook replaces the name ``set`` that they use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
 from flowfabric.reruns.awaits import AWAITED, inner_futures
 from flowfabric.reruns.branches import active_branch, current_gate
 from flowfabric.reruns.calls import next_tick
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 RANK: Final = "_flowfabric_rank"
 """The attribute with the value of ``next_tick`` when a task was created, or a future was first awaited."""

@@ -3,13 +3,12 @@
 A hook that fails its check is removed, so that it cannot break other code in the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.reruns import dropped_coroutines
 from flowfabric.reruns.activity import NoSlot
@@ -20,11 +19,7 @@ from flowfabric.reruns.ordering import permits
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from flowfabric.reruns.loop.hooks import LoopHooks
+lazy from flowfabric.reruns.loop.hooks import LoopHooks
 
 log = logging.getLogger("flowfabric.worker")
 

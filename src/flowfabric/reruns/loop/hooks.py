@@ -13,18 +13,17 @@
 ``hook_checks`` tests each hook on the running loop, and a hook that fails its test is removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import threading
 import warnings
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from flowfabric.frameworks.django import call_and_close, refresh_shared_connections
 from flowfabric.reruns import dropped_coroutines
@@ -33,9 +32,6 @@ from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.loop.future_sets import set_in_order
 from flowfabric.reruns.loop.task_factory import BranchTaskFactory
 from flowfabric.reruns.tenants import call_for_tenant, run_tenant
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 # ruff: noqa: SLF001 - these are asyncio's internals
 

@@ -4,23 +4,18 @@ Names do not depend on libraries that only watch: this factory stays outside the
 coroutines in which they wrap the handler's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys
-from types import CellType, CoroutineType, NoneType
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from types import CellType, CoroutineType, FrameType, NoneType
+from typing import Any, Final
 
 from flowfabric.reruns.branches import FRAMEWORK, UNORDERED, Branch, BranchCoroutine, active_branch
 from flowfabric.reruns.calls import ENGINE, current_call, next_tick
 from flowfabric.reruns.lifetimes.services import module_of, note_start
 from flowfabric.reruns.lifetimes.survivors import warn_of_predecessor
 from flowfabric.reruns.loop.future_sets import RANK
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType
 
 _NO_WRAPPERS: Final = ("__main__", "asyncio", "anyio", "flowfabric")
 """The packages, besides the handler's own, whose coroutines are never taken for wrappers."""

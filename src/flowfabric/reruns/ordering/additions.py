@@ -4,20 +4,14 @@ Earlier runs went past such a call's place without waiting. If an event were del
 code after it would see that event earlier than they did.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from flowfabric.reruns.awaits import State
+from flowfabric.reruns.calls import Call
 from flowfabric.reruns.ordering.expected import OUTSIDE_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.calls import Call
-    from flowfabric.reruns.ordering.arrivals import Arrivals
+lazy from flowfabric.reruns.activity import HandlerRun
+lazy from flowfabric.reruns.ordering.arrivals import Arrivals
 
 
 class Additions:

@@ -1,22 +1,17 @@
 """The calls and timers that wait at a gate: to begin their work, or to deliver their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Container
+from typing import NamedTuple
 
 from flowfabric.core.journal.order import Event, Flag, key_digest
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import Call, Moment, Timer, next_tick
-
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from flowfabric.reruns.interrupts import Interrupt
-    from flowfabric.reruns.ordering.code import GatedCode
-    from flowfabric.reruns.ordering.order import Order
-    from flowfabric.reruns.ordering.timers import Timers
+lazy from flowfabric.reruns.interrupts import Interrupt
+lazy from flowfabric.reruns.ordering.code import GatedCode
+lazy from flowfabric.reruns.ordering.order import Order
+lazy from flowfabric.reruns.ordering.timers import Timers
 
 
 class Parked(NamedTuple):

@@ -1,18 +1,12 @@
 """The handler code behind one gate: its asyncio tasks, its threads and its branches."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+import asyncio
+from typing import Any
 
 from flowfabric.core.journal.roles import shortened
-from flowfabric.reruns.awaits import thread_states
+from flowfabric.reruns.awaits import ThreadWatch, thread_states
 from flowfabric.reruns.calls import REPEATS_MAX, Line
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.awaits import ThreadWatch
+lazy from flowfabric.reruns.activity import HandlerRun
 
 
 class GatedCode:

@@ -1,25 +1,18 @@
 """Deciding how long a re-run waits for a stored event that the handler has not reached yet."""
 
-from __future__ import annotations
-
+import asyncio
 import itertools
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
 
 from flowfabric.core.journal.order import Event, Flag
 from flowfabric.core.journal.roles import is_digest
 from flowfabric.reruns.awaits import State, thread_states
 from flowfabric.reruns.calls import OWN_KINDS, READINGS, SLEEP, Call, Timer, anchor_and_kind
 from flowfabric.reruns.ordering.permits import advance_permit
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Iterable, Mapping
-    from typing import Any
-
-    from flowfabric.reruns.ordering.code import GatedCode
-    from flowfabric.reruns.ordering.order import Order, OrderLog
-
+lazy from flowfabric.reruns.ordering.code import GatedCode
+lazy from flowfabric.reruns.ordering.order import Order, OrderLog
 
 OUTSIDE_S: Final = 30.0
 """How long a re-run waits for the next stored call while code outside steps is sleeping or doing I/O."""

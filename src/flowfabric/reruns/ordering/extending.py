@@ -5,14 +5,8 @@
   waits may begin meanwhile, since the store may know that they ended earlier. Other new calls may not.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.reruns.calls import Call
-
-if TYPE_CHECKING:
-    from flowfabric.reruns.ordering.arrivals import Arrivals
+lazy from flowfabric.reruns.ordering.arrivals import Arrivals
 
 
 class Extender:

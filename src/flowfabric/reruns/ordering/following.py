@@ -6,22 +6,16 @@
 - If it cannot come any more, unchanged code is held back. For changed code, the event is skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.order import Event, Flag
 from flowfabric.reruns.calls import SLEEP, Call, Timer
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.reruns.ordering.additions import Additions
-    from flowfabric.reruns.ordering.arrivals import Arrivals
-    from flowfabric.reruns.ordering.expected import ExpectedEvents
-    from flowfabric.reruns.ordering.order import Order, OrderLog
+lazy from flowfabric.reruns.ordering.additions import Additions
+lazy from flowfabric.reruns.ordering.arrivals import Arrivals
+lazy from flowfabric.reruns.ordering.expected import ExpectedEvents
+lazy from flowfabric.reruns.ordering.order import Order, OrderLog
 
 
 class Follower:

@@ -17,12 +17,11 @@ A deployment can still reorder an old run's branches by adding a second note or 
 steps. An ``asyncio.timeout`` that it adds around another gets the inner one's recorded deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from flowfabric.core.journal.order import Flag, key_digest
 from flowfabric.reruns.awaits import Join
@@ -34,15 +33,11 @@ from flowfabric.reruns.ordering.code import GatedCode
 from flowfabric.reruns.ordering.expected import ExpectedEvents
 from flowfabric.reruns.ordering.extending import Extender
 from flowfabric.reruns.ordering.following import Follower
+from flowfabric.reruns.ordering.order import Order, OrderLog
 from flowfabric.reruns.ordering.quiescence import Quiescence
 from flowfabric.reruns.ordering.restorations import Restorations
 from flowfabric.reruns.ordering.timers import Timers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.ordering.order import Order, OrderLog
+lazy from flowfabric.reruns.activity import HandlerRun
 
 _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
 

@@ -1,14 +1,10 @@
 """The event order of one handler run or one try of a step, and its differences from the stored order."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple, NoReturn, Protocol
 
 from flowfabric.core.journal.order import Event, Flag
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
 
 Change = tuple[int, int, list[Event]]
 """An edit to the stored event order: a position, a number of events to remove, and events to insert."""

@@ -4,8 +4,6 @@ To reproduce its event order, a re-run needs as many simultaneous permits as the
 process-wide semaphore, several re-runs could each hold some permits and deadlock waiting for the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 from typing import Any

@@ -1,15 +1,11 @@
 """Detecting when the code behind a gate is quiescent: it has no pending callback and no running thread."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import asyncio
 
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-
-    from flowfabric.reruns.ordering.code import GatedCode
+lazy from flowfabric.reruns.ordering.code import GatedCode
 
 ITERATIONS_MAX: Final = 1_000
 """The number of loop iterations after which code that keeps yielding to the loop is treated as quiescent."""

@@ -5,20 +5,14 @@ Code that skips a call deletes its event from the order, but the stored edits st
 Timestamps would not show an event's place, because they can be equal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import insort
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 from flowfabric.core.journal.order import Event, Flag, Splice
 from flowfabric.reruns.ordering.order import Order, Place
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from flowfabric.reruns.calls import Call, Timer
-    from flowfabric.reruns.ordering.arrivals import Arrivals
+lazy from flowfabric.reruns.calls import Call, Timer
+lazy from flowfabric.reruns.ordering.arrivals import Arrivals
 
 
 def deleted_places(splices: Iterable[Splice]) -> dict[str, Place]:

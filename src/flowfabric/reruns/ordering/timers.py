@@ -4,18 +4,12 @@ A recorded deadline applies only once its task is waiting past the end of the st
 that was met does not fire in a re-run.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextvars import Context
-from typing import TYPE_CHECKING
 
 from flowfabric.reruns.awaits import State, frames_of
 from flowfabric.reruns.calls import REPEATS_MAX, SLEEP, Timer, next_tick
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.reruns.ordering.code import GatedCode
+lazy from flowfabric.reruns.ordering.code import GatedCode
 
 
 class Timers:

@@ -4,8 +4,6 @@ Code that alternates between an asyncio task and a thread needs two contexts tha
 serve both: a thread that has entered it would make the task fail when it is cancelled.
 """
 
-from __future__ import annotations
-
 import decimal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The threads of a worker that has crashed in a simulation, which give up what a killed process would."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

@@ -8,20 +8,15 @@ Above its ``max_size``, the pool closes each connection that returns. So that li
 thread waits.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time
 from contextlib import suppress
-from queue import Empty
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeVar
 
 from flowfabric.frameworks.django import is_django_ready
 from flowfabric.reruns.branches import active_branch
-
-if TYPE_CHECKING:
-    from queue import SimpleQueue
 
 T = TypeVar("T")
 

@@ -4,16 +4,15 @@ Each call gets its own thread, which ends with the call. A thread pool is not us
 hangs would take a thread away from later handlers, and would keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import sys
 import threading
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from flowfabric.errors import InvalidInput
 from flowfabric.frameworks.django import (
@@ -26,17 +25,19 @@ from flowfabric.frameworks.django import (
     database_in_atomic_block,
 )
 from flowfabric.reruns.awaits import Join, ThreadWatch
-from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
+from flowfabric.reruns.branches import (
+    UNORDERED,
+    Branch,
+    BranchCoroutine,
+    BranchingRun,
+    active_branch,
+    current_branch,
+)
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.sync.contexts import Changes, ContextMirror, isolated_context
 from flowfabric.reruns.sync.crashed_threads import drop_connections
 from flowfabric.reruns.sync.django_pools import held_pools, wait_holding
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from flowfabric.reruns.branches import BranchingRun
-    from flowfabric.util.threads import ThreadPool
+lazy from flowfabric.util.threads import ThreadPool
 
 R = TypeVar("R")
 

@@ -4,8 +4,6 @@ A field that is submitted as it was shown keeps its exact JSON text, so a form n
 displaying it.
 """
 
-from __future__ import annotations
-
 from flowfabric.server.forms.fields import FormField
 from flowfabric.server.forms.payloads import WHOLE, InvalidForm, field_errors, form_fields, form_payload
 from flowfabric.server.forms.questions import is_outdated, question_fields, question_payload, recorded_numbers

@@ -1,7 +1,5 @@
 """One form field: the control that shows a JSON value, and the conversion of its text back to JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final, Literal

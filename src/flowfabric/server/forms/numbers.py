@@ -1,7 +1,5 @@
 """The parser for numbers that people type: plain notation with a decimal point, and nothing else."""
 
-from __future__ import annotations
-
 import math
 import re
 from decimal import Decimal

@@ -1,10 +1,9 @@
 """A whole form: the fields for a schema, the payload for submitted values, and the errors by field."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -14,9 +13,6 @@ from flowfabric.core.payloads.payload_marks import CLASS_KEY, split_labels
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms.fields import Control, FormField
 from flowfabric.server.forms.schemas import NULL, Schema, parse_schema, resolve
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
 
 WHOLE: Final = "$"
 """The name of the form's only field when the value is not shown as a field for each property."""

@@ -1,22 +1,17 @@
 """The form of a question or an approval, including the arguments of a call that is to be approved."""
 
-from __future__ import annotations
-
 import hashlib
 import json
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.questions import QuestionInfo
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms.fields import NUMERIC, FormField
 from flowfabric.server.forms.payloads import WHOLE, Form, InvalidForm, Member, members_of, object_of
 from flowfabric.server.forms.schemas import NULL, Schema, parse_schema, resolve
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from flowfabric.contracts.questions import QuestionInfo
 
 SEEN: Final = "arguments_seen"
 """The name of the hidden field that identifies the arguments that a form has shown."""

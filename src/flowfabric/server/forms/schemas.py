@@ -1,7 +1,5 @@
 """The subset of JSON Schema that forms understand. Any other schema gets a JSON field."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,15 +1,11 @@
 """Server-sent events that notify clients of a possible change, so that they can refetch their data."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.util.sse import Message
-
-if TYPE_CHECKING:
-    from flowfabric.server.service import Changes
+lazy from flowfabric.server.service import Changes
 
 PAUSE_S: Final = 2.0
 """The minimum interval between two change messages to one client."""

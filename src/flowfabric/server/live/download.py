@@ -4,23 +4,17 @@ The status is sent before the export is known to succeed. An export that stops e
 malformed last line, and its response is never completed, so that neither a client nor a parser accepts it.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from flowfabric.server.live.response import ABORT, STREAM_HEADERS, send_in_time, wait_for_disconnect
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from starlette.types import Receive, Scope, Send
-
-    from flowfabric.client.exports import Chunk, ExportFormat
-    from flowfabric.server.request import ApiRequest
+from flowfabric.server.request import ApiRequest
+lazy from flowfabric.client.exports import Chunk, ExportFormat
 
 SEND_BYTES: Final = 64 * 1024
 """The most that is sent at once, so that the send timeout does not end a slow but steady download."""

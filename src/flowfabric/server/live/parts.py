@@ -1,21 +1,15 @@
 """Responses that may be too large to keep in memory, and are then sent while they are produced."""
 
-from __future__ import annotations
-
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from flowfabric.server.live.download import SEND_BYTES
 from flowfabric.server.live.response import ABORT, send_in_time, wait_for_disconnect
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from starlette.types import Receive, Scope, Send
-
-    from flowfabric.server.request import ApiRequest
+from flowfabric.server.request import ApiRequest
 
 BUFFERED_BYTES_MAX: Final = 8 * 1_024 * 1_024
 """The size up to which a body is collected first, so that it has a length and an error has a status."""

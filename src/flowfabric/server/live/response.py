@@ -11,22 +11,17 @@
   stops browsers from reconnecting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from flowfabric import errors
 from flowfabric.server.problems import Problem, access_ended, problem_of
+from flowfabric.server.request import ApiRequest
 from flowfabric.util.sse import Message, encoded, heartbeat
-
-if TYPE_CHECKING:
-    from starlette.types import Receive, Scope, Send
-
-    from flowfabric.server.request import ApiRequest
 
 log = logging.getLogger("flowfabric.server")
 

@@ -1,21 +1,17 @@
 """The source of ``/v1/runs/{id}/follow``, whose messages are plain JSON with a ``type`` field."""
 
-from __future__ import annotations
-
 import base64
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
 from flowfabric.client.documents import RunAnswer, json_or_bytes, run_document
 from flowfabric.client.updates import ExecutionCursor, RunSource
+from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.topics import execution_topic
 from flowfabric.util.sse import Message
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.server.request import ApiRequest
+lazy from flowfabric.server.request import ApiRequest
 
 
 class StateUpdate(msgspec.Struct, tag="state"):

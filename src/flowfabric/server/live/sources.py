@@ -6,12 +6,10 @@ source is woken by commits to the store, so it reports a change without a pollin
 A reader that reconnects may get a ``step`` event twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -45,9 +43,7 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.core.topics import execution_topic, flow_feed_topic, flow_topic, journal_topic
 from flowfabric.util.sse import END, Message
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
+lazy from flowfabric.server.request import ApiRequest
 
 PAGE_ROWS: Final = 100
 FLOW_STATE: Final = ("flow_id", "flow_kind", "public_flow_state", "node_count", "edge_count", "outcomes")

@@ -1,10 +1,8 @@
 """Routes for health checks, metrics, the audit and the rotation of waitpoint signing keys."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from starlette.responses import Response
@@ -16,12 +14,10 @@ from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
 from flowfabric.server.readiness import PATIENCE_S
-from flowfabric.server.request import JSON
+from flowfabric.server.request import JSON, ApiRequest
 from flowfabric.server.routing import PlainText, plain_route, route
 from flowfabric.util.version import installed_version
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
+lazy from flowfabric.server.openapi import openapi_document
 
 ROTATION_S: Final = 120
 
@@ -61,8 +57,6 @@ def _document() -> bytes:
 
     The result is cached, because the document is large and callers can request it without a token.
     """
-    from flowfabric.server.openapi import openapi_document  # noqa: PLC0415 - needs the complete route table
-
     return msgspec.json.encode(openapi_document())
 
 

@@ -1,8 +1,6 @@
 """Plain JSON routes for approvals and signals, for use by webhooks and custom pages."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from starlette.responses import Response
@@ -16,12 +14,9 @@ from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
-from flowfabric.server.request import read_as
+from flowfabric.server.request import ApiRequest, read_as
 from flowfabric.server.routes.links import Received, received
 from flowfabric.server.routing import CURSOR, SIGNAL_BODY_BYTES, plain_route, text, whole_number
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
 
 
 class ApprovalsPage(msgspec.Struct):

@@ -1,11 +1,10 @@
 """Routes for budgets and quota policies."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import asdict
+from starlette.responses import Response
 
 from flowfabric.client.budgets import limits_change
 from flowfabric.contracts.budgets import (
@@ -34,13 +33,8 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
-from flowfabric.server.request import read_as
+from flowfabric.server.request import ApiRequest, read_as
 from flowfabric.server.routing import plain_route, route
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from flowfabric.server.request import ApiRequest
 
 BUDGET = "/v1/budgets/{budget_id}"
 QUOTA = "/v1/quotas/{quota_policy_id}"

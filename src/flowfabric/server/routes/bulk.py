@@ -1,11 +1,9 @@
 """Routes for bulk actions, which apply to every execution that matches a filter."""
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING
 
 import msgspec
+from starlette.responses import Response
 
 from flowfabric.contracts.bulk import (
     BulkAct,
@@ -22,13 +20,9 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Text, TimestampMs
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.permissions import as_principal
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.views import convert_fields, outcome_response, view
 from flowfabric.server.routing import plain_route, text
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from flowfabric.server.request import ApiRequest
 
 
 class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):

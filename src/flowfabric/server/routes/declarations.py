@@ -1,9 +1,5 @@
 """The routes that describe the published handlers: their declarations, and the typed OpenAPI document."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 from starlette.responses import Response
 
@@ -11,11 +7,9 @@ from flowfabric.client.declarations import Declaration, declaration_view, read_d
 from flowfabric.client.run_calls import Sender
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routing import CURSOR, plain_route, text, whole_number
 from flowfabric.server.runs_openapi import runs_document
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
 
 
 class DeclarationList(msgspec.Struct):

@@ -1,9 +1,7 @@
 """Routes to create, read, cancel, signal and replay executions, and to manage their leases."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from starlette.responses import Response
 
@@ -43,11 +41,8 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.contracts.wire import reclaim_grant_to_wire
 from flowfabric.server.problems import refused
-from flowfabric.server.request import NO_STORE
+from flowfabric.server.request import NO_STORE, ApiRequest
 from flowfabric.server.routing import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
 
 EXECUTION = "/v1/executions/{execution_id}"
 

@@ -5,22 +5,17 @@ An export is entered in the operator log when it begins, with its format and fil
 warning.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+
+from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.client.exports import FORMATS, export_runs, log_export
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.server.live.download import DownloadResponse
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.views import FILTER_QUERY, filter_of
 from flowfabric.server.routing import ExportText, Parameter, plain_route
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from flowfabric.contracts.filters import ExecutionFilter
-    from flowfabric.server.request import ApiRequest
 
 log = logging.getLogger("flowfabric.server")
 

@@ -1,8 +1,6 @@
 """Routes to create, build, cancel and replay flows."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.flows import (
@@ -17,12 +15,8 @@ from flowfabric.contracts.flows import (
     StageDependencyEdgeArgs,
 )
 from flowfabric.server.problems import refused
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routing import route, text
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from flowfabric.server.request import ApiRequest
 
 FLOW = "/v1/flows/{flow_id}"
 

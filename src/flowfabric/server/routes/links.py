@@ -4,12 +4,10 @@ A waitpoint's token is enough to answer it, so these routes need no API token. T
 only in request bodies. Opening the page reveals nothing and submits no answer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from starlette.responses import Response
@@ -37,12 +35,9 @@ from flowfabric.server.forms import (
     recorded_numbers,
 )
 from flowfabric.server.problems import Problem, Refused, refused
-from flowfabric.server.request import NO_STORE
+from flowfabric.server.request import NO_STORE, ApiRequest
 from flowfabric.server.routing import PageText, plain_route, route
 from flowfabric.server.verdicts import has_validators, send_answer
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
 
 PAGE_HEADERS: Final = {
     "Content-Security-Policy": (

@@ -1,8 +1,6 @@
 """Routes that stream live updates as server-sent events."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from msgspec.structs import replace
 from starlette.responses import Response
@@ -12,17 +10,12 @@ from flowfabric.client.updates import ExecutionCursor
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
-from flowfabric.server.live.response import LiveResponse
+from flowfabric.server.live.response import LiveResponse, Source
 from flowfabric.server.live.sources import EventSource, ExecutionSource, FlowSource, FrameSource
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.streams import attempt_index_of
 from flowfabric.server.routing import Endpoint, EventText, Parameter, plain_route, text
 from flowfabric.util.sse import END
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.server.live.response import Source
-    from flowfabric.server.request import ApiRequest
 
 FAMILIES = Parameter(
     "comma-separated event families; defaults to all",

@@ -1,8 +1,6 @@
 """The route that reads a lock and its state."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from starlette.responses import Response
@@ -11,10 +9,8 @@ from flowfabric import errors
 from flowfabric.codec import JSON, decode_value
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routing import plain_route, text
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
 
 
 class LockAnswer(msgspec.Struct):

@@ -1,8 +1,7 @@
 """Routes below ``/v1/runs`` that cancel, replay, waive and delete a run, or end its delay."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 from starlette.responses import Response
@@ -16,13 +15,9 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.tenants import tenant_name
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.handlers import encode_by_name
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.runs import given_input
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, text
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from flowfabric.server.request import ApiRequest
 
 
 class CancelOptions(msgspec.Struct, forbid_unknown_fields=True):

@@ -1,10 +1,9 @@
 """Routes below ``/v1/runs`` that list, read and follow runs. All values are plain JSON."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
+from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.client.documents import RunAnswer, RunSummary, StepList, run_document, step_list
@@ -22,21 +21,17 @@ from flowfabric.contracts.steps import ReadStepsArgs, StepOrder
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.filters import failing_try_of
 from flowfabric.core.projection import project
+from flowfabric.core.records import Execution
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.search import list_page
+from flowfabric.server.live.response import Source
 from flowfabric.server.live.runs import RunUpdateSource
 from flowfabric.server.permissions import as_principal
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.live import AFTER, live_response
 from flowfabric.server.routes.runs import WAIT, wait_for_run
 from flowfabric.server.routes.views import FILTER_QUERY, PAGE_ROWS, convert_fields, filter_of
 from flowfabric.server.routing import CURSOR, EventText, Parameter, plain_route, text, whole_number
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from flowfabric.core.records import Execution
-    from flowfabric.server.live.response import Source
-    from flowfabric.server.request import ApiRequest
 
 PAGE: Final = {"cursor": CURSOR, "limit": whole_number("maximum number of rows", 1, PAGE_ROWS_MAX)}
 ORDER: Final = Parameter(

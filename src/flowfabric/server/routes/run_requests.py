@@ -1,9 +1,7 @@
 """Routes below ``/v1/runs`` that ask a run for a reply, or wait for one of its notes."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from starlette.responses import Response
 
@@ -13,13 +11,10 @@ from flowfabric.client.replies import CODED_REASON, POLL_MS, read_of, reply_to, 
 from flowfabric.contracts.replies import REQUEST_CATEGORY, AwaitedValue, ReplyState
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.server.problems import Refused
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.approvals import send_signal, signal_payload
 from flowfabric.server.routes.runs import WAIT_MS_MAX, prepare_wait
 from flowfabric.server.routing import SIGNAL_BODY_BYTES, plain_route, whole_number
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
-
 
 _WAITS: Final[dict[str, Any]] = {
     "statuses": {200: ValueAnswer, 202: ValueAnswer},

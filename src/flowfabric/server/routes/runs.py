@@ -4,11 +4,9 @@ The server generates ids, partitions and timestamps, so a client sends just the 
 inputs and results appear as JSON values, and binary ones as base64.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 from starlette.responses import Response
@@ -31,10 +29,8 @@ from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.topics import ended_topic
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Refused
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
 
 WAIT_MS_MAX: Final = 30_000
 RUNS_MAX: Final = 1_000

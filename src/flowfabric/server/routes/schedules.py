@@ -1,9 +1,7 @@
 """Plain JSON routes for schedules, one per action."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -36,7 +34,7 @@ from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.errors import FlowFabricError
 from flowfabric.server.auth import Role
-from flowfabric.server.request import JSON
+from flowfabric.server.request import JSON, ApiRequest
 from flowfabric.server.routes.budgets import OverrideRemoval
 from flowfabric.server.routing import (
     CURSOR,
@@ -45,10 +43,6 @@ from flowfabric.server.routing import (
     text,
     whole_number,
 )
-
-if TYPE_CHECKING:
-    from flowfabric.server.request import ApiRequest
-
 
 SCHEDULE: Final = "/v1/schedules/{name}"
 

@@ -1,8 +1,6 @@
 """Routes that read a range of an attempt's frames, or wait for new frames."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.cursors import StreamCursor
@@ -10,14 +8,9 @@ from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX, U32_MAX
 from flowfabric.contracts.streams import ReadFramesArgs, StreamFrames, TailFramesArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.server.problems import refused
-from flowfabric.server.request import invalid_number, parse_unsigned
+from flowfabric.server.request import ApiRequest, invalid_number, parse_unsigned
 from flowfabric.server.routes.executions import EXECUTION
 from flowfabric.server.routing import route, text, whole_number
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-
-    from flowfabric.server.request import ApiRequest
 
 STREAM = f"{EXECUTION}/attempts/{{attempt_index}}/stream"
 ROWS_MAX = 1_000

@@ -4,19 +4,19 @@ Each route executes one read command. The path and query parameters are the comm
 is its outcome. A missing object gives status 404.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterable
 from functools import reduce
 from operator import or_
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import FieldInfo, replace
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.counts import CountStatesArgs, CountVersionsArgs, ListFailureReasonsArgs
 from flowfabric.contracts.demand import ReadDemandArgs
@@ -62,16 +62,9 @@ from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.problems import refused
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.live import LOG_QUERY, events_command
 from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route, text, whole_number
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from msgspec.structs import FieldInfo
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.server.request import ApiRequest
 
 T = TypeVar("T")
 

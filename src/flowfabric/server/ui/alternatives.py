@@ -1,20 +1,16 @@
 """What a bulk dialog offers if its action would leave out the matching runs: why, and their parents."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.bulk import BulkAct, BulkPreview, ParentOfMatches, PreviewParentsArgs
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.held_back import shown_states
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.filters import ExecutionFilter
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.routing import Dialog
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Dialog
 
 _GONE: Final = (
     "They may have been replayed or deleted since the page was shown. Go back to see the current list."

@@ -1,15 +1,10 @@
 """In whose name a reader may answer a question, so that its card offers no answer that would fail."""
 
-from __future__ import annotations
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-from flowfabric.server.auth import ANYONE
+from flowfabric.contracts.questions import QuestionInfo
+from flowfabric.server.auth import ANYONE, Principal
 from flowfabric.server.permissions import may_answer_for_others
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.questions import QuestionInfo
-    from flowfabric.server.auth import Principal
 
 
 class Answerers(NamedTuple):

@@ -4,21 +4,23 @@ The web page has its own authentication: the API ignores the session cookie, and
 tokens. A user whom a proxy has signed in counts for both, and takes precedence over a session.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.middleware.gzip import GZipMiddleware
+from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route as StarletteRoute
 from starlette.routing import Router
+from starlette.types import ASGIApp
 
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.server.auth import ANYONE, NOBODY, Grant
 from flowfabric.server.problems import refused
 from flowfabric.server.request import GRANT, NO_STORE, PERMIT
+from flowfabric.server.routing import Route
+from flowfabric.server.service import Service
 from flowfabric.server.telemetry import TEMPLATE
 from flowfabric.server.ui.assets import serve_asset
 from flowfabric.server.ui.request import MISSING, PageRequest
@@ -30,14 +32,6 @@ from flowfabric.server.ui.sessions import (
     grant_of,
     open_session,
 )
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.types import ASGIApp
-
-    from flowfabric.server.routing import Route
-    from flowfabric.server.service import Service
-
 
 CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "

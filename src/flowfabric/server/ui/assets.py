@@ -1,18 +1,14 @@
 """Static files for the web page. Their URLs contain a content hash, so browsers can cache them forever."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 from importlib.resources import files
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.middleware.gzip import GZipMiddleware
+from starlette.requests import Request
 from starlette.responses import Response
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.types import ASGIApp
+from starlette.types import ASGIApp
 
 ASSETS: Final = {
     "icon.svg": "image/svg+xml",

@@ -1,7 +1,5 @@
 """The page that lists budgets and quotas, and the actions that change a budget's limits."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.client.budgets import limits_change

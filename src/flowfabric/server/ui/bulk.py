@@ -1,7 +1,5 @@
 """Bulk actions that replay, cancel, waive or delete all matching executions, and their progress page."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The dialog that cancels one execution, and what every dialog for cancelling says about compensations."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.client.runs import ENDED

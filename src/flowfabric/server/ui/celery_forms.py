@@ -1,19 +1,14 @@
 """The form for correcting a Celery task's arguments."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.codec import JSON
-from flowfabric.core.payloads.celery_messages import PARTS
+from flowfabric.core.payloads.celery_messages import PARTS, TaskCall
 from flowfabric.server.forms import FormField, InvalidForm
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
-
-if TYPE_CHECKING:
-    from flowfabric.core.payloads.celery_messages import TaskCall
-    from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.request import PageRequest
 
 LINE_CHARS_MAX: Final = 60
 _LABELS: Final = {"args": "Positional arguments", "kwargs": "Keyword arguments"}

@@ -4,20 +4,15 @@ Series of very different sizes, such as failures and completions, each get a pan
 scale. The small charts in tables have no room for labels, so they draw both on one scale.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from html import escape
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.instants import moment_of, shown_duration
 from flowfabric.server.ui.formats import number
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from flowfabric.contracts.tallies import TallyPoint, TallySeries
+lazy from flowfabric.contracts.tallies import TallyPoint, TallySeries
 
 MINUTE_MS: Final = 60_000
 

@@ -4,8 +4,6 @@ One request reads one page of executions. The server keeps no state, so the link
 sums so far.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections import Counter, defaultdict

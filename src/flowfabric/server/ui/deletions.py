@@ -1,11 +1,9 @@
 """The dialogs that delete one execution or one flow. Deleting by filter is a bulk action."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
+from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs
@@ -14,9 +12,6 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
 
 
 @action("executions/{execution_id}/delete", "delete_execution")

@@ -1,7 +1,5 @@
 """The execution page: status explanation, timeline, logs, output, children and costs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric import errors

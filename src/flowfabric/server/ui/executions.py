@@ -1,11 +1,11 @@
 """The page that lists executions. Its filter is in the query string, where bulk actions also read it."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from msgspec.structs import replace
+from starlette.responses import Response
 
 from flowfabric.contracts.counts import CappedCount, CountStatesArgs
 from flowfabric.contracts.filters import ExecutionFilter, parse_state
@@ -22,11 +22,6 @@ from flowfabric.server.ui.request import LANES_MAX, PageRequest
 from flowfabric.server.ui.retention import retention_sentence
 from flowfabric.server.ui.routing import Context, page, route
 from flowfabric.server.ui.tags import required_tags
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from starlette.responses import Response
 
 FILTERS: Final = (
     "state",

@@ -1,7 +1,5 @@
 """The flow list, and the flow page, whose graph groups similar members into one box."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from graphlib import TopologicalSorter
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Template filters for numbers, times, states and payloads. They return plain text, which Jinja escapes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Protocol

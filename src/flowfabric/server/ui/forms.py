@@ -1,10 +1,9 @@
 """The fields of the page's forms, with the submitted values and their errors."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -12,11 +11,7 @@ from flowfabric.codec import BYTES, JSON
 from flowfabric.server.forms import WHOLE, FormField, InvalidForm, field_errors, form_fields, form_payload
 from flowfabric.server.forms.numbers import parse_limit
 from flowfabric.server.problems import refused
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.request import PageRequest
 
 FORMATS: Final = {"json": "JSON", "text": "Bytes, as UTF-8 text", "base64": "Bytes, as Base64"}
 """The formats in which a payload without a schema can be entered. A handler that takes bytes has none."""

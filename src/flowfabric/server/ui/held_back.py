@@ -1,20 +1,15 @@
 """The state that a run's badge shows, which tells held-back runs from other waiting ones."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Iterable
+from typing import Final, Protocol
 
 from flowfabric.client.runs import ENDED
+from flowfabric.contracts.states import PublicState
+from flowfabric.core.outlines import Outline
 from flowfabric.core.state import public_state
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.operations.lists import load_outlines
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.contracts.states import PublicState
-    from flowfabric.core.outlines import Outline
-    from flowfabric.server.ui.request import PageRequest
+lazy from flowfabric.server.ui.request import PageRequest
 
 HELD_BACK: Final = "held_back"
 

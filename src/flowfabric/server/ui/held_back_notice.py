@@ -1,14 +1,10 @@
 """The notice of a held-back run: its stored reason, divided into the problem and the remedies."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from flowfabric.contracts.explaining import Explanation
 from flowfabric.core.explain.held_back import NEXT_TRY, OPENING
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.explaining import Explanation
 
 _SENTENCE_END: Final = re.compile(
     r"""(?<!\w)(['"`])[^\n]{0,300}?\1|(?P<gap>(?<=[.!?]) +(?=[A-Z])(?!Then\b|If it is the code)|\n)"""

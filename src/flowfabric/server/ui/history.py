@@ -1,7 +1,5 @@
 """The pages that list all steps and all log records of an execution."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,11 +1,11 @@
 """The form for a run's input, with a field for each of the handler's arguments."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.declarations import HandlerDeclaration
+from flowfabric.contracts.runs import RunView
 from flowfabric.core.payloads.declared_inputs import declared_signature
 from flowfabric.core.payloads.input_bindings import UNBOUND, Input, Signature, current_binding
 from flowfabric.core.payloads.payload_edits import with_marks_of
@@ -15,11 +15,7 @@ from flowfabric.server.forms.payloads import FIELDS_MAX, Form, label_of, members
 from flowfabric.server.forms.schemas import parse_schema
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.declarations import HandlerDeclaration
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.request import PageRequest
 
 FURTHER: Final = "arguments."
 """The prefix of the fields for the optional arguments that follow a plain input."""

@@ -1,7 +1,5 @@
 """The page that compares each kind's failure rate and durations with those of the preceding period."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ still current is never refetched. The stream sleeps until a commit wakes it, and
 every two seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """The list of locks, and the page of one lock with its holders, its queue and its state."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.locks import ListLockQueueArgs, ListLocksArgs, LocksPage, ReadLockArgs
 from flowfabric.server.routes.views import convert_fields

@@ -1,7 +1,5 @@
 """The page of the operator log: who did what, newest first."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -1,19 +1,14 @@
 """The dialog that removes an override from a budget, a quota or a schedule."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.overrides import Override
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.overrides import Override
 
 
 def removal_dialog(

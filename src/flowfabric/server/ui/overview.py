@@ -1,7 +1,5 @@
 """The overview page: failing and failed runs by reason, lanes that wait, and open questions."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

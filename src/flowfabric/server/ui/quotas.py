@@ -1,7 +1,5 @@
 """A quota's use, and the actions that change its limits and overrides. The budgets page lists quotas."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.contracts.quotas import (

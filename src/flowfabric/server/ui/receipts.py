@@ -3,9 +3,7 @@
 An answer's signal has an id that derives from its request id, so the store itself tells whether it arrived.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from starlette.responses import Response
@@ -13,7 +11,7 @@ from starlette.responses import Response
 from flowfabric.contracts.ids import parse_uuid
 from flowfabric.core.question_texts import current_text
 from flowfabric.core.questions import is_for_anybody, is_overdue, open_question, people_asked
-from flowfabric.core.records import Dedup, Waitpoint
+from flowfabric.core.records import Dedup, Question, Waitpoint
 from flowfabric.core.rules.signals.deliver import receipt_identity
 from flowfabric.core.rules.signals.questions import answer_id
 from flowfabric.core.rules.suspensions.resume import RESUMED
@@ -27,9 +25,6 @@ from flowfabric.server.ui.routing import route
 from flowfabric.server.ui.timeline.waits import CAUSES
 from flowfabric.server.verdicts import VERDICT_S, has_validators
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Question
 
 SUBJECT_CHARS_MAX: Final = 120
 

@@ -1,7 +1,5 @@
 """The dialog that replays one execution, with fields to correct its input."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

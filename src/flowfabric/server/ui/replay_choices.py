@@ -1,27 +1,21 @@
 """The choices of a replay dialog. The engine's replay rule decides which of them are offered."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.bulk import BulkRefusal
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs
 from flowfabric.core.payloads.celery_messages import is_celery_run
 from flowfabric.core.rules.replays import is_undone
 from flowfabric.engine.operations.bulk import refusals_among
 from flowfabric.engine.operations.lists import load_executions
 from flowfabric.engine.queries import Queries
-from flowfabric.server.ui.routing import JOURNAL
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.bulk import BulkRefusal
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.routing import Dialog
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import JOURNAL, Dialog
 
 CHECKED_MAX: Final = 100
 """The number of runs for which a dialog tries each choice. With more runs, it offers every choice."""

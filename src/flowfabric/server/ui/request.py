@@ -1,20 +1,19 @@
 """``PageRequest``: a browser's request, with helpers to run commands, build URLs and render HTML."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, cached_property
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import quote, quote_plus, unquote
 
 import jinja2
 import msgspec
 from starlette.responses import RedirectResponse, Response
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.filters import parse_since
 from flowfabric.contracts.ids import parse_uuid, short_execution_id
 from flowfabric.contracts.reads import ListLanesArgs
@@ -33,9 +32,6 @@ from flowfabric.server.ui.tags import original_of, shown_tags, with_tag
 from flowfabric.server.ui.times import zoned, zoned_phrase
 from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.util.version import installed_version
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
 
 R = TypeVar("R")
 

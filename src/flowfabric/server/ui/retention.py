@@ -1,17 +1,10 @@
 """The sentence with which pages state the retention periods that apply."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
-from flowfabric.contracts.retention import ReadRetentionArgs
+from flowfabric.contracts.retention import ReadRetentionArgs, RetentionPeriod
 from flowfabric.core.records import FAILED_PERIOD
 from flowfabric.core.retention import RetentionPolicy, shown_period
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.retention import RetentionPeriod
-    from flowfabric.server.ui.request import PageRequest
+lazy from flowfabric.server.ui.request import PageRequest
 
 
 async def retention_sentence(request: PageRequest) -> str:

@@ -1,7 +1,5 @@
 """The web page's route table, and decorators for its two common kinds of route: pages and actions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias

@@ -1,8 +1,6 @@
 """The events on an execution's page, in words. Those about leases are listed apart."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.events import (
     AnyEvent,
@@ -17,10 +15,8 @@ from flowfabric.contracts.events import (
 )
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.rules.signals.timeouts import TIMEOUT_SIGNAL
-
-if TYPE_CHECKING:
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.routing import Context
+lazy from flowfabric.server.ui.request import PageRequest
+lazy from flowfabric.server.ui.routing import Context
 
 EVENTS_READ: Final = 500
 """The number of events on one page. It is high because most are lease renewals, which are not shown."""

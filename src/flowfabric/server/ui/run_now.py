@@ -1,7 +1,5 @@
 """The actions that end the delay of one execution, or of all that match a filter."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Final
 

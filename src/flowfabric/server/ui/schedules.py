@@ -1,7 +1,5 @@
 """The list of schedules, the page of one schedule, and their actions."""
 
-from __future__ import annotations
-
 from flowfabric.contracts.schedules import (
     DescribeScheduleArgs,
     ListSchedulesArgs,

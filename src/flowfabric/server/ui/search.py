@@ -1,7 +1,5 @@
 """The search box, which takes an id, an idempotency key, a kind, a tenant, tags or words of a reason."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from itertools import islice

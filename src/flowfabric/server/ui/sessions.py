@@ -5,21 +5,17 @@ servers that share the store accept the cookie. The signature covers the token's
 ends the session and its open streams.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from starlette.requests import Request
 
 from flowfabric.core.records import KEYRING_ID, Keyring, SigningKey, key_for
 from flowfabric.core.tokens import current_key, verifies
 from flowfabric.server.auth import Grant, TokenEntry, wall_clock_ms
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-
-    from flowfabric.server.service import Service
+from flowfabric.server.service import Service
 
 SESSION_COOKIE: Final = "flowfabric_session"
 SESSION_S: Final = 12 * 3_600

@@ -1,8 +1,8 @@
 """The form that sends a signal to an execution."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from starlette.responses import Response
 
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.runs import ReadRunArgs
@@ -18,9 +18,6 @@ from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
 from flowfabric.server.verdicts import send_answer
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
 
 OPERATOR_SIGNAL: Final = "deliver_approval_signal"
 """The operation whose roles the form needs.

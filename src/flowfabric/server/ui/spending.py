@@ -1,19 +1,14 @@
 """The charts of what budgets have spent over time."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from flowfabric.contracts.spending import BudgetSummary
 from flowfabric.contracts.tallies import ReadBudgetHistoryArgs
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.charts import Chart, Panel
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.spending import BudgetSummary
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.routing import Context
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Context
 
 PERIODS: Final = ("24h", "3d", "7d", "30d")
 PANELS_MAX: Final = 4

@@ -1,10 +1,9 @@
 """The form that starts an execution, and the list of kinds that leads to it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
+from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.client.submissions import Submissions, SubmitOptions
@@ -16,9 +15,6 @@ from flowfabric.server.problems import refused
 from flowfabric.server.ui.input_forms import ArgumentsForm
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
 
 NAMESPACES_MAX: Final = 20
 """How many namespaces are searched for kinds if the user has not chosen one."""

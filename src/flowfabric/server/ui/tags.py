@@ -1,9 +1,7 @@
 """Tags in the addresses of lists, where each ``tag`` parameter holds one ``key=value``."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.executions import TRACE_TAGS
@@ -12,9 +10,6 @@ from flowfabric.contracts.ids import parse_execution_id
 from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
 from flowfabric.contracts.tenants import TENANT_TAG, tenant_of
 from flowfabric.server.problems import refused
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 
 def required_tags(parameters: Sequence[str]) -> dict[str, str]:

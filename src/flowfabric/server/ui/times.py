@@ -8,8 +8,6 @@ address still means UTC. A chart's bar still covers an hour or a day of UTC, and
 zone.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,17 +1,13 @@
 """The overview's notices of the lanes whose runs are kept waiting."""
 
-from __future__ import annotations
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
+from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.explaining import ExplainLanesArgs, WaitingCause, WaitingLane
 from flowfabric.core.waiting_causes import HELD_BACK, needs_operator
 from flowfabric.server.ui.lanes import OPEN_WORK
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.counts import CappedCount
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.routing import Context
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Context
 
 LANES_EXPLAINED: Final = 8
 """The number of lanes whose causes the overview spells out. It only names the others."""

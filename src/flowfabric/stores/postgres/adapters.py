@@ -4,8 +4,6 @@ psycopg is not a dependency. It is taken from ``sys.modules``, since a caller wi
 already imported it.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final, Protocol
 

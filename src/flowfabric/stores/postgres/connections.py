@@ -9,14 +9,13 @@ no planner settings are sent on connect.
   began after the reset has succeeded. After a change of password they could not be replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging
 import time
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import asyncpg
 import msgspec
@@ -34,11 +33,7 @@ from flowfabric.stores.connection_faults import (
 from flowfabric.stores.postgres.demand import KEPT, WAITED_S_MAX, Demand
 from flowfabric.stores.postgres.dialer import PoolerFound, connect
 from flowfabric.stores.postgres.errors import DRIVER_ERRORS, is_reset, store_error
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from flowfabric.stores.postgres.settings import Settings
+from flowfabric.stores.postgres.settings import Settings
 
 CLOSE_TIMEOUT_S: Final = 5
 IDLE_S_MAX: Final = 300

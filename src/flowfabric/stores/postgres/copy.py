@@ -4,10 +4,9 @@ A source also has another name for the clock's column. That fails loads, and a c
 fence. A target cannot have it, because the copy's own commits read that column.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import asyncpg
 
@@ -16,11 +15,7 @@ from flowfabric.stores.copy import FENCE_MIGRATION, Fence, Log, Role, parse_fenc
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.records import commit_function
 from flowfabric.stores.postgres.schema import applied_checksums
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from flowfabric.stores.postgres.settings import Settings
+from flowfabric.stores.postgres.settings import Settings
 
 _COLUMN: Final = "clock_ahead_ms"
 _FENCED_COLUMN: Final = "clock_fenced_ms"

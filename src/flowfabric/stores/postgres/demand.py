@@ -6,8 +6,6 @@ call would soon be full, although its connections are nearly always idle.
 An idle timeout would not shrink it, because a process's polls coincide often enough to keep connections open.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 KEPT: Final = 2

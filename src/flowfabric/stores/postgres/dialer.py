@@ -1,10 +1,8 @@
 """Opening a single PostgreSQL connection: address fallback, TLS, and standby and pooler detection."""
 
-from __future__ import annotations
-
 import socket
 import ssl
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlencode
 
 import asyncpg
@@ -17,13 +15,10 @@ from flowfabric.stores.postgres.errors import (
     root_cause,
     store_error,
 )
-from flowfabric.stores.postgres.parameters import SYSTEM, TLS_FILES
+from flowfabric.stores.postgres.parameters import SYSTEM, TLS_FILES, Link
 from flowfabric.stores.postgres.password_file import PasswordFile
+from flowfabric.stores.postgres.settings import Settings
 from flowfabric.util.forks import close_in_children
-
-if TYPE_CHECKING:
-    from flowfabric.stores.postgres.parameters import Link
-    from flowfabric.stores.postgres.settings import Settings
 
 STATEMENTS_MAX: Final = 100
 """The size of each connection's prepared statement cache."""

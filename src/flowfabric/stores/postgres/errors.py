@@ -5,18 +5,14 @@ quote the URL with its password. A translated error gives only the condition nam
 details are in the server's log.
 """
 
-from __future__ import annotations
-
 import ssl
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import asyncpg
 
 from flowfabric import errors
-
-if TYPE_CHECKING:
-    from flowfabric.stores.postgres.parameters import Link
-    from flowfabric.stores.postgres.settings import Settings
+lazy from flowfabric.stores.postgres.parameters import Link
+lazy from flowfabric.stores.postgres.settings import Settings
 
 RETRYABLE_STATES: Final = ("40001", "40P01")
 """The SQLSTATEs of a serialisation failure and a deadlock, after which a statement is safe to retry."""

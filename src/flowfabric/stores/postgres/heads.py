@@ -9,26 +9,20 @@ from a plain read, so rows from before an upgrade or a restore need no valid wri
 era, because a failover or a restore reuses transaction ids.
 """
 
-from __future__ import annotations
-
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.core import indexes
-from flowfabric.stores.base import BEFORE_ALL_ROWS
+from flowfabric.stores.base import BEFORE_ALL_ROWS, Take, Taken
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.json_rows import values_as_text
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.stores.base import Take, Taken
-
-    Fetch = Callable[[str, list[Any]], Awaitable[list[Any]]]
+type Fetch = Callable[[str, list[Any]], Awaitable[list[Any]]]
 
 Position = tuple[int, str]
 

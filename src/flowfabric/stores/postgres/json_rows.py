@@ -5,17 +5,13 @@ sent through it. A statement takes all its parameters as one JSON array, and ret
 Bytes are encoded as Base64, and so is the array of rows, since the client encoding may lack its characters.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _PLACEHOLDER: Final = re.compile(r"\$(\d+)")
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")

@@ -8,23 +8,16 @@
   would serialise these commits. They are protected by *guards*, which are advisory locks.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
+from collections.abc import Collection, Iterable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from flowfabric.core.records import Keyring, KindDeclarations, Lane, key_for
+from flowfabric.core.records import Key, Keyring, KindDeclarations, Lane, key_for
+from flowfabric.stores.base import Commit
 from flowfabric.stores.keys import stored_key
-from flowfabric.stores.tables import table_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from flowfabric.core.records import Key
-    from flowfabric.stores.base import Commit
-    from flowfabric.stores.tables import Writes
+from flowfabric.stores.tables import Writes, table_of
 
 GUARDS: Final = 1_024
 """The number of advisory locks that the guarded keys are spread over, and so the most that a commit holds."""

@@ -4,16 +4,11 @@ A commit that finds the log locked leaves its events without numbers, and the ne
 reader that comes first has to do so itself, or it would miss events of commits that have already returned.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
+from flowfabric.stores.postgres.connections import Connections
 from flowfabric.stores.postgres.errors import store_error
-
-if TYPE_CHECKING:
-    from flowfabric.stores.postgres.connections import Connections
-    from flowfabric.stores.postgres.records import Statements
+from flowfabric.stores.postgres.records import Statements
 
 
 class PendingCommits:

@@ -1,15 +1,11 @@
 """Batching of concurrent reads into one statement, for scans that run the same query for many records."""
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from flowfabric.stores.postgres.connections import Connections
 from flowfabric.stores.postgres.json_rows import values_as_text
-
-if TYPE_CHECKING:
-    from flowfabric.stores.postgres.connections import Connections
 
 _PLACEHOLDER: Final = re.compile(r"\$(\d+)")
 

@@ -10,23 +10,17 @@ If the counter reveals a commit that the listener missed, the listener is pinged
 silently dropped its connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.stores.notifications import ANY_CHANGE, NO_CHANGE, Notice, Notices
-from flowfabric.stores.postgres.connections import connect_listener
+from flowfabric.stores.postgres.connections import Connections, connect_listener
 from flowfabric.stores.postgres.errors import DRIVER_ERRORS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.stores.postgres.connections import Connections
 
 POLL_MS: Final = 50
 """The interval at which the commit counter is polled when LISTEN is unavailable."""

@@ -7,9 +7,8 @@ asyncpg has no channel binding, which protects a login from interception. A veri
 name protect the whole connection, so ``channel_binding=require`` is applied as ``sslmode=verify-full``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -17,9 +16,6 @@ import msgspec
 from flowfabric.stores.keepalive import Keepalive
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of, split_url, unknown_option
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SSLMODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 TLS_VERSIONS: Final = ("TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3")

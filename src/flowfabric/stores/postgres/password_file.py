@@ -1,21 +1,17 @@
 """Reading PostgreSQL's password file as libpq does. asyncpg ignores its escapes."""
 
-from __future__ import annotations
-
 import getpass
 import logging
 import os
 import re
 import stat
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.util import platform
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _FIELD: Final = r"((?:\\.|[^\\:])*)"
 _ENTRY: Final = re.compile(rf"(?!#){_FIELD}:{_FIELD}:{_FIELD}:{_FIELD}:(.*)")

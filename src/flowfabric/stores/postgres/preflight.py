@@ -1,19 +1,15 @@
 """Checks of a PostgreSQL server's version, configuration and durability level."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
 from flowfabric.util.addresses import is_loopback
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.stores.postgres.connections import Connections
-    from flowfabric.stores.postgres.settings import Settings
+lazy from flowfabric.stores.postgres.connections import Connections
+lazy from flowfabric.stores.postgres.settings import Settings
 
 LEVELS: Final = ("D0", "D1", "D2", "D3")
 DEFAULT_LEVEL: Final = "D2"

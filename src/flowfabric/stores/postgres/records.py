@@ -1,10 +1,9 @@
 """The PostgreSQL store's SQL statements, their parameters and the decoding of their rows. No I/O."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterable, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -24,7 +23,7 @@ from flowfabric.stores.base import (
     loaded_row,
     readable_rows,
 )
-from flowfabric.stores.clock import STEP_BACK_MS_MAX
+from flowfabric.stores.clock import STEP_BACK_MS_MAX, StoreClock
 from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.stores.keys import (
     prefix_bounds,
@@ -38,11 +37,6 @@ from flowfabric.stores.log import Rewrite
 from flowfabric.stores.postgres.json_rows import values_as_text
 from flowfabric.stores.postgres.locks import locks_of, plan_locks
 from flowfabric.stores.tables import TABLES, index_source, table_of, writes_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from flowfabric.stores.clock import StoreClock
 
 _IS_CURRENT: Final = "((server_started_at, table_oid) = (pg_postmaster_start_time(), state.tableoid))"
 """An SQL condition that is true if the commit and event counters were last set on the running server.

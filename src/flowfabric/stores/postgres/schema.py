@@ -29,11 +29,9 @@ Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are st
 the end (see ``stores/keys.py``).
 """
 
-from __future__ import annotations
-
 import hashlib
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import asyncpg
 import msgspec
@@ -42,10 +40,8 @@ from flowfabric import errors
 from flowfabric.stores.copy import FENCE_MIGRATION, parse_fence
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.postgres.connections import Connections, quoted
+from flowfabric.stores.postgres.settings import Settings
 from flowfabric.stores.tables import MOVE_EXECUTIONS
-
-if TYPE_CHECKING:
-    from flowfabric.stores.postgres.settings import Settings
 
 MIGRATION_S: Final = 3_600
 """The timeout for running a migration, and for acquiring the migration lock.

@@ -1,18 +1,14 @@
 """The settings of a PostgreSQL store."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.postgres.parameters import Link, link_of
 from flowfabric.util.addresses import scheme_only, split_url
-
-if TYPE_CHECKING:
-    from flowfabric.stores.passwords import PasswordSource
+lazy from flowfabric.stores.passwords import PasswordSource
 
 CONNECTIONS_MAX: Final = 8
 TIMEOUT_MS: Final = 30_000

@@ -13,19 +13,30 @@ Invariants:
 - Only the LISTEN connection has session state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.indexes import ELIGIBLE
+from flowfabric.core.indexes import ELIGIBLE, IndexRow
+from flowfabric.core.records import Key
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import ERA, Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
+from flowfabric.stores.base import (
+    ERA,
+    Commit,
+    Conflict,
+    Durability,
+    Held,
+    Loaded,
+    Take,
+    Taken,
+    is_owned,
+    take_beside,
+)
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_keys, stored_prefix_bounds
@@ -54,15 +65,8 @@ from flowfabric.stores.postgres.schema import (
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
 from flowfabric.stores.tables import TABLE_OF, by_table
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key
-    from flowfabric.core.registry import Latest
-    from flowfabric.stores.base import Commit, Durability
-    from flowfabric.stores.passwords import PasswordSource
+lazy from flowfabric.core.registry import Latest
+lazy from flowfabric.stores.passwords import PasswordSource
 
 COMMITS_AT_ONCE: Final = 2
 """The number of commits to send concurrently.

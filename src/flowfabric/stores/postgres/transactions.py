@@ -23,17 +23,19 @@ restart, failover or restore, every other process waits for it. A call draws fro
 ``lastval()``. With ``synchronous_commit = off``, a crash may lose the rows and the run together.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric import errors
-from flowfabric.stores.base import Conflict, is_owned
+from flowfabric.core.records import Key
+from flowfabric.stores.base import Commit, Conflict, Loaded, is_owned
+from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key
 from flowfabric.stores.notifications import notice_of
 from flowfabric.stores.postgres import records
+from flowfabric.stores.postgres.adapters import Client
 from flowfabric.stores.postgres.connections import quoted
 from flowfabric.stores.postgres.errors import server_error
 from flowfabric.stores.postgres.json_rows import (
@@ -48,16 +50,8 @@ from flowfabric.stores.postgres.json_rows import (
 from flowfabric.stores.postgres.notifications import channel_of
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import MIGRATIONS, created_at, has_own_functions, renamed_schema
+from flowfabric.stores.postgres.settings import Settings
 from flowfabric.stores.tables import TABLES, by_table, table_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.core.records import Key
-    from flowfabric.stores.base import Commit, Loaded
-    from flowfabric.stores.clock import StoreClock
-    from flowfabric.stores.postgres.adapters import Client
-    from flowfabric.stores.postgres.settings import Settings
 
 SAVEPOINT: Final = "flowfabric"
 

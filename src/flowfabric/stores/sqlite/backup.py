@@ -8,15 +8,13 @@ A backup includes the user's own tables, but its integrity check skips those wit
 functions. A killed backup leaves a ``.partial-`` file, which can be deleted.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from flowfabric import errors
-from flowfabric.stores.sqlite.driver import default_driver
+from flowfabric.stores.sqlite.driver import Driver, default_driver
 from flowfabric.stores.sqlite.identity import is_intact
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import (
@@ -27,11 +25,6 @@ from flowfabric.stores.sqlite.schema import (
     draw_schema_version,
 )
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.stores.sqlite.driver import Driver
 
 
 def back_up(

@@ -3,23 +3,18 @@
 The statements block the event loop, because a copy has nothing else to do meanwhile.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.copy import FENCE_MIGRATION, Fence, Log, parse_fence, replaced_fence
+from flowfabric.stores.sqlite.driver import Connection, Driver
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import applied_checksums, check_ownership, rows_with_retry
 from flowfabric.stores.tables import TABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.stores.sqlite.driver import Connection, Driver
 
 _COLUMN: Final = "clock_reached_ms"
 _FENCED_COLUMN: Final = "clock_fenced_ms"

@@ -5,11 +5,10 @@ translated to ``StoreError``, except for lock contention. That raises ``Busy``, 
 long to wait.
 """
 
-from __future__ import annotations
-
 import errno
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Protocol
+lazy import sqlite3  # It loads a second SQLite library, which most processes do not need.
 
 from flowfabric import errors
 from flowfabric.util import platform
@@ -19,9 +18,6 @@ try:
 except ImportError:  # pragma: no cover - apsw is a dependency, yet the engine works without it
     apsw = None  # type: ignore[assignment]
 
-if TYPE_CHECKING:
-    import sqlite3
-    from collections.abc import Callable, Iterable, Sequence
 
 MEMORY: Final = ":memory:"
 
@@ -187,7 +183,7 @@ class StandardConnection:
         self._path = path
         location = path if path == MEMORY else _uri(path, read_only=read_only)
         try:
-            self._connection: sqlite3.Connection = _sqlite3().connect(
+            self._connection = sqlite3.connect(
                 location,
                 uri=path != MEMORY,
                 timeout=0,
@@ -195,7 +191,7 @@ class StandardConnection:
                 check_same_thread=False,
                 cached_statements=_STATEMENTS_CACHED,
             )
-        except _sqlite3().Error as error:
+        except sqlite3.Error as error:
             raise _translate_error(error, standard_code(error), path) from error
 
     def run(self, sql: str, values: Sequence[Any] = ()) -> None:
@@ -204,14 +200,14 @@ class StandardConnection:
     def rows(self, sql: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         try:
             return self._connection.execute(sql, values).fetchall()
-        except _sqlite3().Error as error:
+        except sqlite3.Error as error:
             raise _translate_error(error, standard_code(error), self._path) from error
 
     def many(self, sql: str, sequence: Iterable[Sequence[Any]]) -> int:
         before = self._connection.total_changes
         try:
             self._connection.executemany(sql, sequence)
-        except _sqlite3().Error as error:
+        except sqlite3.Error as error:
             raise _translate_error(error, standard_code(error), self._path) from error
         return self._connection.total_changes - before
 
@@ -228,14 +224,14 @@ class StandardConnection:
 
     def copy_to(self, path: str, on_progress: Callable[[int, int], None]) -> None:
         try:
-            target = _sqlite3().connect(_uri(path, read_only=False), uri=True)
+            target = sqlite3.connect(_uri(path, read_only=False), uri=True)
             try:
                 self._connection.backup(
                     target, pages=_PAGES_AT_ONCE, progress=lambda _, left, pages: on_progress(left, pages)
                 )
             finally:
                 target.close()
-        except _sqlite3().Error as error:
+        except sqlite3.Error as error:
             raise _translate_error(error, standard_code(error), path) from error
 
     def stop_checkpoints(self) -> None:
@@ -267,10 +263,10 @@ class BorrowedStandardConnection(StandardConnection):
         connection = self._connection
         text_factory, connection.text_factory = connection.text_factory, str
         try:
-            cursor: sqlite3.Cursor = _sqlite3().Cursor(connection)
+            cursor = sqlite3.Cursor(connection)
             cursor.row_factory = None
             return cursor.execute(sql, values).fetchall()
-        except _sqlite3().Error as error:
+        except sqlite3.Error as error:
             raise _translate_error(error, standard_code(error), self._path) from error
         finally:
             connection.text_factory = text_factory
@@ -304,7 +300,7 @@ class StandardDriver:
     name = "sqlite3"
 
     def __init__(self) -> None:
-        self.version = _version(_sqlite3().sqlite_version)
+        self.version = _version(sqlite3.sqlite_version)
 
     def connect(self, path: str, *, read_only: bool = False) -> Connection:
         return StandardConnection(path, read_only=read_only)
@@ -328,11 +324,6 @@ def apsw_code(error: Exception) -> int:
 def standard_code(error: Exception) -> int:
     """Return the primary SQLite result code of a sqlite3 error, or 0 if it has none."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
-
-
-def _sqlite3() -> Any:
-    """Import sqlite3 on first use. It loads a second SQLite library, which most processes do not need."""
-    return import_module("sqlite3")
 
 
 def _extended_code(error: Exception) -> int:

@@ -1,7 +1,5 @@
 """Detection of the file system under a database file: a local disk, memory or a network mount."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flowfabric.util import platform

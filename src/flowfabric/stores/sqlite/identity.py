@@ -10,21 +10,17 @@ identity is checked after every commit and on every poll for changes, and is sav
 next process that opens the database.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
+from flowfabric.stores.sqlite.driver import Connection, Driver
+from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import rows_with_retry
 from flowfabric.util import platform
-
-if TYPE_CHECKING:
-    from flowfabric.stores.sqlite.driver import Connection, Driver
-    from flowfabric.stores.sqlite.lock import FileLock
 
 SCHEMA_CHANGES_MAX: Final = 2**16
 """The threshold for deciding whether two SQLite schema versions belong to the same database.

@@ -11,21 +11,16 @@ A forked process inherits SQLite's record of its locks, but not the locks themse
 during the fork therefore cannot be opened in the child: it would be corrupted when the parent closes it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter, defaultdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
-from flowfabric.stores.sqlite.driver import is_safe_to_share
+from flowfabric.stores.sqlite.driver import Driver, is_safe_to_share
 from flowfabric.util import platform
 from flowfabric.util.forks import after_fork, close_in_children, notice_fork
-
-if TYPE_CHECKING:
-    from flowfabric.stores.sqlite.driver import Driver
 
 _NOTE_BYTES_MAX: Final = 64
 

@@ -1,9 +1,7 @@
 """Opening a SQLite file: connection settings, migrations and the durability check."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -12,7 +10,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.sqlite import filesystem
 from flowfabric.stores.sqlite.copy import pass_fence
-from flowfabric.stores.sqlite.driver import MEMORY, Busy, Driver, default_driver, is_safe_to_share
+from flowfabric.stores.sqlite.driver import MEMORY, Busy, Connection, Driver, default_driver, is_safe_to_share
 from flowfabric.stores.sqlite.identity import FileIdentity, log_bytes, require_own_log
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.records import read_state
@@ -27,9 +25,6 @@ from flowfabric.stores.sqlite.schema import (
 )
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.stores.sqlite.driver import Connection
 
 LEVELS: Final = ("D0", "D1", "D2", "D3")
 LEVEL_OF_SYNCHRONOUS: Final = {0: "D0", 1: "D1", 2: "D2", 3: "D2"}

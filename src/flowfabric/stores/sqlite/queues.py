@@ -1,8 +1,6 @@
 """Reading and reserving the first rows of queues in SQLite; see ``stores.base.Take``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -17,10 +15,8 @@ from flowfabric.stores.base import (
 )
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.keys import SEPARATOR, stored_name
+from flowfabric.stores.sqlite.driver import Connection
 from flowfabric.stores.sqlite.records import BY_KEY
-
-if TYPE_CHECKING:
-    from flowfabric.stores.sqlite.driver import Connection
 
 _OF_OTHERS: Final = "SELECT 1 FROM ff_reservation WHERE scope = ?1 AND ?2 NOT IN ('', taker) AND ends_at > ?3"
 _ROWS: Final = (

@@ -1,15 +1,15 @@
 """Synchronous functions that read and write the SQLite tables over one connection, without retries."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.core.events import Family
-from flowfabric.core.records import Key
-from flowfabric.core.work import Frame
+from flowfabric.core.indexes import IndexRow
+from flowfabric.core.records import Key, Record
+from flowfabric.core.work import Frame, Trim
 from flowfabric.stores.base import Commit, Conflict, Loaded, is_owned, loaded_row
 from flowfabric.stores.keys import (
     owned_bounds,
@@ -33,15 +33,8 @@ from flowfabric.stores.tables import (
     table_of,
     writes_of,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Record
-    from flowfabric.core.work import Trim
-    from flowfabric.stores.clock import StoreClock
-    from flowfabric.stores.sqlite.driver import Connection
+lazy from flowfabric.stores.clock import StoreClock
+lazy from flowfabric.stores.sqlite.driver import Connection
 
 END: Final = b""
 """An upper bound for all text values, because SQLite sorts blobs after text."""

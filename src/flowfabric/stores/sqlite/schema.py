@@ -20,24 +20,19 @@ Keys are stored with the partition tag at the end (see ``stores/keys.py``). Exec
 timestamp, so new rows are adjacent and a commit changes few pages.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import secrets
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.copy import FENCE_MIGRATION, parse_fence
-from flowfabric.stores.sqlite.driver import Busy
+from flowfabric.stores.sqlite.driver import Busy, Connection
 from flowfabric.stores.tables import MOVE_EXECUTIONS
-
-if TYPE_CHECKING:
-    from flowfabric.stores.sqlite.driver import Connection
 
 APPLICATION_ID: Final = 0x466C6F46
 """The SQLite application id of a FlowFabric database: "FloF" in ASCII."""

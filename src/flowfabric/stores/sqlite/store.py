@@ -14,40 +14,33 @@ Invariants:
   ``busy_timeout_ms``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random
 import time
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.stores.base import ERA, Conflict, Loaded, Take, Taken
+from flowfabric.core.indexes import IndexRow
+from flowfabric.core.records import Key
+from flowfabric.core.work import Frame
+from flowfabric.stores.base import ERA, Commit, Conflict, Durability, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, Notices, notice_of
 from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.copy import FileFences
-from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
+from flowfabric.stores.sqlite.driver import MEMORY, Busy, Connection, Driver, default_driver
 from flowfabric.stores.sqlite.preflight import OpenFile, Settings
 from flowfabric.stores.sqlite.schema import MIGRATIONS
 from flowfabric.stores.tables import writes_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Frame
-    from flowfabric.stores.base import Commit, Durability
-    from flowfabric.stores.sqlite.driver import Connection, Driver
-    from flowfabric.stores.sqlite.transactions import BorrowedFile
+lazy from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
 
 R = TypeVar("R")
 
@@ -410,8 +403,6 @@ class SqliteStore(PackedLog):
 
         Return None if the type of the connection is not supported.
         """
-        from flowfabric.stores.sqlite.transactions import borrowed_file  # noqa: PLC0415 - imports sqlite3
-
         return borrowed_file(connection, self.path, self.clock)
 
     def fences(self) -> FileFences:

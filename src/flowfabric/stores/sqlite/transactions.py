@@ -9,16 +9,20 @@ Invariants:
   it implicitly.
 """
 
-from __future__ import annotations
-
-import ctypes
-import sqlite3
 import sys
 import weakref
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import ctypes
+lazy import sqlite3
+
+lazy import apsw
 
 from flowfabric import errors
+from flowfabric.core.records import Key
+from flowfabric.stores.base import Commit, Loaded
+from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.sqlite import records
 from flowfabric.stores.sqlite.driver import (
     MEMORY,
@@ -26,6 +30,7 @@ from flowfabric.stores.sqlite.driver import (
     BorrowedApswConnection,
     BorrowedStandardConnection,
     Busy,
+    Connection,
     Outdated,
     StandardDriver,
 )
@@ -38,16 +43,6 @@ from flowfabric.stores.sqlite.schema import (
     pending_migrations,
     skip_lost_numbers,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    import apsw
-
-    from flowfabric.core.records import Key
-    from flowfabric.stores.base import Commit, Loaded
-    from flowfabric.stores.clock import StoreClock
-    from flowfabric.stores.sqlite.driver import Connection
 
 SAVEPOINT: Final = "flowfabric"
 

@@ -5,17 +5,17 @@ slot, the slot is migrating or unassigned, or the Lua function is missing. In th
 is loaded first. ``Server.send`` also resends commands whose reused connection turns out to be reset.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from hiredis import ReplyError
 
 from flowfabric import errors
 from flowfabric.stores.valkey.cluster import Servers
+from flowfabric.stores.valkey.connection import Command, Connection
 from flowfabric.stores.valkey.errors import (
     FUNCTION_MISSING,
     LIBRARY_EXISTS,
@@ -25,12 +25,7 @@ from flowfabric.stores.valkey.errors import (
 )
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.server import Server, Use
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.stores.valkey.connection import Command, Connection
-    from flowfabric.stores.valkey.settings import Settings
+from flowfabric.stores.valkey.settings import Settings
 
 REDIRECT_TIMEOUT_S: Final = 5.0
 """How long a command keeps following redirects and retrying while a cluster is being reconfigured."""

@@ -7,10 +7,9 @@ Shards commit separately. So their events may be logged in either order, and jus
 budget is spent, workers may still start the runs that they were already claiming.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import msgspec
 from hiredis import ReplyError
@@ -20,11 +19,7 @@ from flowfabric.stores.connection_faults import is_refused_login
 from flowfabric.stores.valkey.errors import connection_error, server_error
 from flowfabric.stores.valkey.sentinels import Sentinels
 from flowfabric.stores.valkey.server import Address, Server, shared
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.stores.valkey.settings import Settings
+from flowfabric.stores.valkey.settings import Settings
 
 FALLBACK_WAIT_S: Final = 0.5
 """How long to wait for another slot map if the only map so far is from a node in ``CLUSTERDOWN`` state."""

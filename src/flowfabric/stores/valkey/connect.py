@@ -1,26 +1,20 @@
 """Opening a connection to a Valkey server: transport, TLS and the login handshake."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from hiredis import ReplyError
 
 from flowfabric import errors
 from flowfabric.stores.connection_faults import mark_refused_login
 from flowfabric.stores.keepalive import Keepalive
-from flowfabric.stores.valkey.connection import Connection
+from flowfabric.stores.valkey.connection import Command, Connection
 from flowfabric.stores.valkey.errors import NOT_ALLOWED, checked
 from flowfabric.stores.valkey.identity import info_fields, require_kind
+from flowfabric.stores.valkey.settings import Settings
 from flowfabric.util.forks import close_in_children
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.stores.valkey.connection import Command
-    from flowfabric.stores.valkey.settings import Settings
 
 CLIENT_NAME: Final = "flowfabric"
 _OPTIONAL: Final[tuple[Command, ...]] = (("CLIENT", "SETNAME", CLIENT_NAME), ("CLIENT", "CAPA", "redirect"))

@@ -6,16 +6,12 @@ of them. The protocol is RESP2, which needs no negotiation. RESP3 is unnecessary
 separate connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
 
 import hiredis
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 Command = tuple[str | bytes | int, ...]
 

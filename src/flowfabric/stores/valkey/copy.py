@@ -10,26 +10,20 @@ It uses only functions of the released library, which every user may call, also 
 The home shard comes first and decides between rivals. The other shards follow, in a repeat if need be.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
-from flowfabric.stores.copy import FENCE_IDS, Fence, Log, parse_fence
+from flowfabric.stores.copy import FENCE_IDS, Fence, Log, LogEntry, parse_fence
 from flowfabric.stores.notifications import ANY_CHANGE
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import FENCED_STATE, Keys, Shards
 from flowfabric.stores.valkey.records import Argument, Plan, encode
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
+from flowfabric.stores.valkey.settings import Settings
 from flowfabric.stores.valkey.upgrade import LAYOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from flowfabric.stores.copy import LogEntry
-    from flowfabric.stores.valkey.settings import Settings
 
 LOOKS_MAX: Final = 8
 """How often a shard's fence is read again because it has been replaced or lifted."""

@@ -4,8 +4,6 @@ An error gives the server's error code and the name of a refused command, but no
 may quote the data that was sent.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from typing import Any, Final

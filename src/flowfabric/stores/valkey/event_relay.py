@@ -9,26 +9,20 @@ A process's events reach the log in the order in which it committed them, across
 exception is events on an unreachable server, which are relayed later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from flowfabric import errors
 from flowfabric.stores.log import unpack
 from flowfabric.stores.notifications import Notice, digests_of
 from flowfabric.stores.topics import topics_of_events
-from flowfabric.stores.valkey.records import entry_data, entry_number, log_call
+from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.keys import Keys, Shards
+from flowfabric.stores.valkey.records import Entry, entry_data, entry_number, log_call
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from flowfabric.stores.valkey.client import Client
-    from flowfabric.stores.valkey.keys import Keys, Shards
-    from flowfabric.stores.valkey.records import Entry
 
 RELAYED_AT_ONCE: Final = 100
 """The maximum number of entries that one call reads from an outbox or appends to the event log."""

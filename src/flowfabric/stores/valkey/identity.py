@@ -1,15 +1,10 @@
 """Parsing of a server's ``INFO`` reply, and checks that its type and version suit the store URL."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import Final
 
 from flowfabric import errors
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from flowfabric.stores.valkey.settings import Settings
+lazy from flowfabric.stores.valkey.settings import Settings
 
 VERSION_MIN: Final = 8
 REDIS_VERSION_MIN: Final = 7

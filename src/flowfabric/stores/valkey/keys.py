@@ -8,18 +8,14 @@ access them. All members of a sorted set have the same score, so they sort bytew
 numbers and would round large sort values, whereas eight big-endian bytes are exact and preserve the order.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 import struct
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from flowfabric.core.records import Key
 from flowfabric.stores.keys import prefix_bounds
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
 
 SLOTS: Final = 16_384
 STATE: Final = "state_6"

@@ -5,19 +5,16 @@ functions end with a digest of the source. Several FlowFabric versions can there
 its own functions, and loading a library is idempotent.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from functools import cache
 from importlib.resources import files
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from flowfabric.stores.valkey.connection import Command
-    from flowfabric.stores.valkey.keys import Range
+lazy from flowfabric.stores.valkey.connection import Command
+lazy from flowfabric.stores.valkey.keys import Range
 
 PARTS: Final = ("shared", "commit", "log", "scopes", "take", "upgrade")
 """The library's Lua files, in order. The first file defines helpers that the others use."""

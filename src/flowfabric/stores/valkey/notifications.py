@@ -5,24 +5,19 @@ connection drops, so ``wait`` also compares the commit counter with the notices.
 repeatedly misses notices is replaced. While the server refuses a subscriber, the counter is polled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.stores.connection_faults import SHARING_S, has_failed_login, warn_of_refused_login
 from flowfabric.stores.notifications import Notices
+from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.connection import Connection
 from flowfabric.stores.valkey.errors import connection_error
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.stores.valkey.client import Client
-    from flowfabric.stores.valkey.connection import Connection
-    from flowfabric.stores.valkey.keys import Keys
+from flowfabric.stores.valkey.keys import Keys
 
 MISSED_NOTICES_MAX: Final = 3
 """The number of consecutive missed notices after which the subscriber connection is replaced."""

@@ -1,10 +1,9 @@
 """Checks of a Valkey server's version, configuration and durability level, and set-up of the store."""
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Sequence
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -17,7 +16,7 @@ from flowfabric.stores.valkey.errors import NOT_ALLOWED
 from flowfabric.stores.valkey.identity import info_fields, require_kind
 from flowfabric.stores.valkey.keys import STATE, Keys, Shards
 from flowfabric.stores.valkey.library import library
-from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
+from flowfabric.stores.valkey.settings import CLUSTER_SHARDS, Settings
 from flowfabric.stores.valkey.upgrade import (
     EARLIER_STATES,
     FORMAT_1_LAYOUT,
@@ -35,11 +34,6 @@ from flowfabric.stores.valkey.upgrade import (
 from flowfabric.util.addresses import is_loopback
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.stores.valkey.settings import Settings
 
 NEW_STORE_LEVEL: Final = "D2"
 EXISTING_STORE_LEVEL: Final = "D1"

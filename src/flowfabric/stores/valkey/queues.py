@@ -1,25 +1,20 @@
 """Reading and reserving the first rows of queues in Valkey; see ``stores.base.Take``."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric import errors
 from flowfabric.core.indexes import ELIGIBLE
 from flowfabric.core.records import Execution, Key, Payload, Record, key_for
 from flowfabric.stores.base import ROWS_RESERVED_MS, SMALL_BYTES_MAX, RecordStore, Take, Taken
-from flowfabric.stores.valkey.keys import row_member, row_of, row_range
+from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.connection import Command
+from flowfabric.stores.valkey.keys import Keys, Shards, row_member, row_of, row_range
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.records import loaded_row
-
-if TYPE_CHECKING:
-    from flowfabric.stores.valkey.client import Client
-    from flowfabric.stores.valkey.connection import Command
-    from flowfabric.stores.valkey.keys import Keys, Shards
 
 
 def taken(reply: list[Any]) -> Taken:

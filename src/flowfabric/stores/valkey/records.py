@@ -1,9 +1,8 @@
 """Encoding of commits as Lua function calls, and decoding of the server's replies. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -11,17 +10,11 @@ from flowfabric import errors
 from flowfabric.core.records import Execution, Key, decode_record, encode_record, kind_of
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Commit
-from flowfabric.stores.clock import STEP_BACK_MS_MAX
+from flowfabric.stores.clock import STEP_BACK_MS_MAX, StoreClock
 from flowfabric.stores.keys import stored_key
 from flowfabric.stores.log import entries_of, topics_of, unpack
-from flowfabric.stores.valkey.keys import row_member
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.stores.clock import StoreClock
-    from flowfabric.stores.valkey.keys import Keys
-    from flowfabric.stores.valkey.settings import Settings
+from flowfabric.stores.valkey.keys import Keys, row_member
+from flowfabric.stores.valkey.settings import Settings
 
 Argument = str | bytes | int
 Entry = tuple[bytes, list[bytes]]

@@ -1,16 +1,10 @@
 """Waiting for replicas to confirm a write, if the ``replicas`` setting requires it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from flowfabric import errors
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.stores.valkey.connection import Command
-    from flowfabric.stores.valkey.settings import Settings
+lazy from flowfabric.stores.valkey.connection import Command
+lazy from flowfabric.stores.valkey.settings import Settings
 
 
 def wait_commands(settings: Settings) -> tuple[Command, ...]:

@@ -5,11 +5,9 @@ still running accepts writes until a Sentinel reconfigures it, and all those wri
 Sentinel replies, the known primary stays in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from hiredis import ReplyError
@@ -17,9 +15,7 @@ from hiredis import ReplyError
 from flowfabric import errors
 from flowfabric.stores.valkey.errors import checked
 from flowfabric.stores.valkey.server import Address, Server
-
-if TYPE_CHECKING:
-    from flowfabric.stores.valkey.settings import Settings
+from flowfabric.stores.valkey.settings import Settings
 
 POLL_S: Final = 0.25
 RETRY_S: Final = 1.0

@@ -5,12 +5,11 @@
   replaced. After a change of password, no login would succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from flowfabric import errors
 from flowfabric.stores.connection_faults import (
@@ -20,14 +19,9 @@ from flowfabric.stores.connection_faults import (
     warn_of_refused_login,
 )
 from flowfabric.stores.valkey.connect import connect
-from flowfabric.stores.valkey.connection import PeerReset
+from flowfabric.stores.valkey.connection import Command, Connection, PeerReset
 from flowfabric.stores.valkey.errors import checked, connection_error, denies_writes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.stores.valkey.connection import Command, Connection
-    from flowfabric.stores.valkey.settings import Settings
+from flowfabric.stores.valkey.settings import Settings
 
 Address = tuple[str, int]
 R = TypeVar("R")

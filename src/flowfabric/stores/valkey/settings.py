@@ -1,13 +1,10 @@
 """The settings of a Valkey store."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from flowfabric.stores.passwords import PasswordSource
+lazy from flowfabric.stores.passwords import PasswordSource
 
 TIMEOUT_MS: Final = 30_000
 PORT: Final = 6379

@@ -14,19 +14,29 @@ Declaring the keys that ``take`` and ``load_with_latest`` find would add a round
 Those keys are only read, and have the hash tag and ACL prefix of the declared ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.indexes import TURNS
-from flowfabric.core.records import RECORD_TYPES, kind_of
-from flowfabric.stores.base import ERA, Conflict, Loaded, Take, Taken, is_owned, take_beside
+from flowfabric.core.indexes import TURNS, IndexRow
+from flowfabric.core.records import RECORD_TYPES, Key, kind_of
+from flowfabric.core.work import Frame
+from flowfabric.stores.base import (
+    ERA,
+    Commit,
+    Conflict,
+    Durability,
+    Loaded,
+    Take,
+    Taken,
+    is_owned,
+    take_beside,
+)
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
@@ -34,11 +44,14 @@ from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.connection import Command
 from flowfabric.stores.valkey.copy import ShardFences, fenced_shards
 from flowfabric.stores.valkey.errors import OUT_OF_MEMORY
 from flowfabric.stores.valkey.event_relay import EventRelay
 from flowfabric.stores.valkey.keys import (
     SCOPE_END,
+    Keys,
+    Range,
     Shards,
     row_member,
     row_of,
@@ -50,19 +63,9 @@ from flowfabric.stores.valkey.keys import (
 from flowfabric.stores.valkey.notifications import ChangeListener
 from flowfabric.stores.valkey.preflight import EXISTING_STORE_LEVEL, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
+from flowfabric.stores.valkey.settings import Settings
 from flowfabric.stores.valkey.upgrade import LAYOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from flowfabric.core.indexes import IndexRow
-    from flowfabric.core.records import Key
-    from flowfabric.core.registry import Latest
-    from flowfabric.core.work import Frame
-    from flowfabric.stores.base import Commit, Durability
-    from flowfabric.stores.valkey.connection import Command
-    from flowfabric.stores.valkey.keys import Keys, Range
-    from flowfabric.stores.valkey.settings import Settings
+lazy from flowfabric.core.registry import Latest
 
 LISTED_PER_READ: Final = 1_000
 """The minimum page size for listing keys when only some of the keys may match the prefix."""

@@ -6,25 +6,19 @@ of timer; these are converted in small atomic steps. The layout number is update
 open the store resumes an interrupted upgrade.
 """
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Iterable
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.earlier_retention import FLOW_SCOPE
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, RETENTION
 from flowfabric.stores.log import topics_of, unpack
-from flowfabric.stores.valkey.keys import STATE, row_member, scope_range
+from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.keys import STATE, Keys, Shards, row_member, scope_range
 from flowfabric.stores.valkey.library import Library
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.stores.valkey.client import Client
-    from flowfabric.stores.valkey.keys import Keys, Shards
 
 FORMAT_1_LAYOUT: Final = 2
 FORMAT_2_LAYOUT: Final = 5

@@ -5,18 +5,17 @@ notifications. Their schedule is computed from the time at which the question wa
 sent by a step, so a re-run does not send it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
 import logging
 import zlib
 from collections import Counter
-from collections.abc import Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -29,7 +28,7 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.ids import plain_text
-from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.journal import FORMAT_4, JournalEntry
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
@@ -48,27 +47,21 @@ from flowfabric.task.calls.tries import Invoke
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.signals import (
     SignalTimeout,
     has_type_changed,
     unreadable_signal,
 )
 from flowfabric.task.journal.slips import Slip
+from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import declared_call
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable
-    from datetime import timedelta
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.journal.step_options import StepOptions
-    from flowfabric.task.options import ApprovalKwargs
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.options import ApprovalKwargs
 
 log = logging.getLogger("flowfabric.worker")
 

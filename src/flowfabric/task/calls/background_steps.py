@@ -5,13 +5,11 @@
 - Nobody awaits such a task any more, so an error with which it ends is reported in an event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
 from contextvars import Context
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from flowfabric.contracts.journal import BackgroundFailure
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
@@ -19,11 +17,9 @@ from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role
 from flowfabric.reruns.activity import STEPS_S, UNWIND_S
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import engine_code, next_tick
-
-if TYPE_CHECKING:
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.journal.journal import Journal, JournalCall
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.journal.failures import Failure
+lazy from flowfabric.task.journal.journal import Journal, JournalCall
+lazy from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

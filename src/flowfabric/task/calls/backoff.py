@@ -1,7 +1,5 @@
 """Retry delays that an error requests, through ``Retry(after=...)`` or a ``Retry-After`` header."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from datetime import datetime, timedelta

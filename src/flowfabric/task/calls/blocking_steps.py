@@ -1,19 +1,15 @@
 """The warning about a step's plain function that holds up the event loop, at once or in many calls."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from flowfabric.handlers.signatures import underlying_function
 from flowfabric.util.user_warnings import WarningLog, current_log, warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 log = logging.getLogger("flowfabric.worker")
 

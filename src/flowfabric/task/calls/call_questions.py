@@ -4,11 +4,10 @@ After an accepted edit, the question shows the edited arguments, and people are 
 reminder. Revoking everyone who approved the edit restores the handler's arguments.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.json_form import split_object
@@ -21,9 +20,6 @@ from flowfabric.errors import InvalidInput
 from flowfabric.handlers import Handler
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.util.arguments import refusal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class CallQuestion:

@@ -7,29 +7,24 @@ the changed argument, a re-run repeats the change. Otherwise a strict handler is
 So is a rollback, if a compensation was registered after that step or is given the changed object.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from flowfabric.codec.json_form import field_keys
-from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX
+from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX, JournalEntry
 from flowfabric.core.journal.contract import Rule
+from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.slips import Lack, Slip
 from flowfabric.task.matching.fingerprints import fingerprinted_values, step_digest
 from flowfabric.task.matching.user_values import SCALARS, record_fields
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import unwrapped
 from flowfabric.util.classes import is_a
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -7,18 +7,19 @@ A detached child is an exception, because retention may delete it while its pare
 for a detached child is therefore journalled like waiting for any other ``Run``.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Coroutine
+from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from flowfabric import errors
 from flowfabric.client.runs import Run
-from flowfabric.client.submissions import require_options
+from flowfabric.client.submissions import SubmitOptions, require_options
 from flowfabric.contracts.children import CancelChildrenArgs
-from flowfabric.core.journal.roles import Role
-from flowfabric.handlers import unbound
+from flowfabric.contracts.runs import RunView
+from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.reruns.branches import current_branch
 from flowfabric.task.calls.children import Group
 from flowfabric.task.calls.deadlines import Deadline
@@ -26,17 +27,8 @@ from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import leaves
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.arguments import milliseconds
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-    from datetime import timedelta
-
-    from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.handlers import Handler, Target
-    from flowfabric.task.runtime import Runtime
 
 T = TypeVar("T")
 

@@ -9,17 +9,17 @@ without its parent, runs again only if the parent awaits it again. A fork does n
 nor one that was submitted in a recorded step or by a completed child; replay that one by its id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Coroutine, Iterable, Sequence
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.runs import result_of
+from flowfabric.client.submissions import SubmitOptions
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import (
     CancelChildrenArgs,
@@ -28,37 +28,28 @@ from flowfabric.contracts.children import (
     ReadChildGroupArgs,
     SubmitChildrenArgs,
 )
-from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
-from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import Role, owner_of, role_of, split
-from flowfabric.handlers import unbound
+from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import current_lineage, current_members, current_tries, is_inside_step
+from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.calls.own_lock import wait_for_own_lock
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.journal import waits_label
+from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.reserved_blocks import open_block_ids
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.journal.waits import Wait
+from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.fingerprints import fingerprint_of_inputs, is_reordered
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util.arguments import refusal
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Coroutine, Iterable, Sequence
-
-    from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.handlers import Handler, Target
-    from flowfabric.task.calls.deadlines import Deadline
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.matching.corrections import Correction
-    from flowfabric.task.runtime import Runtime
 
 _EFFECTS: Final = frozenset({Role.STEP, Role.CHILDREN, Role.SUBMISSION})
 

@@ -12,21 +12,17 @@ lease of the rollback repeats none of them.
 If a worker has seen a clean-up call, the re-run gets time to reach its block, and has to make such a call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.reruns.awaits import Join, State
+from flowfabric.reruns.branches import Branch
 from flowfabric.reruns.lifetimes.cleanups import cleanup_place
-
-if TYPE_CHECKING:
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.task.journal.cleanup import RollbackCleanup
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.journal.cleanup import RollbackCleanup
+lazy from flowfabric.task.runtime import Runtime
 
 PATIENCE_S: Final = 30.0
 """How long a cancelled handler with clean-up steps may work between two calls, or to reach its block."""

@@ -3,13 +3,12 @@
 ``Offload`` is left out, because its sweep deletes whatever the store does not refer to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -23,10 +22,7 @@ from flowfabric.reruns.branches import active_branch
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-Wait: TypeAlias = "Callable[[Coroutine[Any, Any, Any]], Any]"
+type Wait = Callable[[Coroutine[Any, Any, Any]], Any]
 """A function that awaits a coroutine from sync code without blocking the event loop."""
 
 log = logging.getLogger("flowfabric.worker")

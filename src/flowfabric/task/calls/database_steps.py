@@ -5,11 +5,10 @@ its result in that row. The key is unique, so of all tries of the step exactly o
 read its result.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, Final, TypeVar
 
 from flowfabric.codec import Undecodable
 from flowfabric.core.journal.contract import type_misfit
@@ -22,9 +21,6 @@ from flowfabric.task.calls.database_codecs import RowCodecs, Wait
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.leases.lease import Stop
 from flowfabric.util.blocks import transparent_context
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Sequence
 
 F = TypeVar("F", bound="Callable[..., Any]")
 

@@ -4,17 +4,13 @@ The timeout is measured from the first time that the handler had to wait at the 
 ``TimeoutError`` causes the execution to be retried, the timeout starts again in the retry.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure, failure_of
-
-if TYPE_CHECKING:
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.runtime import Runtime
 
 
 class Deadline:

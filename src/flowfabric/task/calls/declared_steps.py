@@ -7,12 +7,11 @@ when they start, and the items of a ``map`` when that starts.
 An ``undo`` that is a ``def`` runs in a thread. A declared step that serves as a compensation has no ``undo``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Coroutine, Generator
+from typing import Any, Final
 
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.errors import InvalidInput
@@ -20,20 +19,16 @@ from flowfabric.reruns.branches import Branch, active_branch, is_inside_step
 from flowfabric.reruns.calls import next_tick
 from flowfabric.task.calls.registrations import register_undo
 from flowfabric.task.calls.steps import require_recordable, run_step
+from flowfabric.task.calls.tries import Invoke
 from flowfabric.task.journal.cancellers import is_given_up
 from flowfabric.task.journal.entries import label_of
+from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import DeclaredCall, bind, declared_call
 from flowfabric.util.blocks import transparent_context
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Generator
-
-    from flowfabric.task.calls.tries import Invoke
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.runtime import Runtime
 
 _IN_THREAD: Final = StepOptions(in_thread=True)
 

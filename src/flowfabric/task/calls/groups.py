@@ -10,15 +10,13 @@
   a retry would still need them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.order import Flag
@@ -37,15 +35,13 @@ from flowfabric.task.journal.cancellers import is_given_up
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failures import Failure
+from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.matching.fingerprints import fingerprint_of_branches, fingerprint_of_step
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util import arguments
 from flowfabric.util.blocks import transparent_context
-
-if TYPE_CHECKING:
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.journal.step_options import StepOptions
-    from flowfabric.task.runtime import Runtime
 
 Start = Callable[[], Awaitable[Any]]
 """A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""

@@ -2,19 +2,14 @@
 
 # ruff: noqa: SLF001 - the underscores hide a task's state from handlers
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
+from flowfabric.task.base import TaskBase
 from flowfabric.task.calls.groups import is_handler
 from flowfabric.task.journal.slips import Slip
 from flowfabric.task.journal.step_options import NO_OPTIONS
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.task.base import TaskBase
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -3,13 +3,11 @@
 Outside steps, a write is journalled, so re-runs skip it. Inside a step, it happens every time the step runs.
 """
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import encode_value
 from flowfabric.contracts.ids import Tags, plain_text
@@ -21,14 +19,10 @@ from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.payloads.merge_patch import patch_document
 from flowfabric.reruns.branches import is_inside_step, recording
 from flowfabric.task.journal.checks import Repetition
+from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.arguments import refusal, require
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.runtime import Runtime
 
 Execute = Callable[[Any], Awaitable[Any]]
 """A function that executes a command under the lease."""

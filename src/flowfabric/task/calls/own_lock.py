@@ -4,8 +4,6 @@ Such a wait is not detected in a step, in a handler without ``task``, for a flow
 computed the awaited run's lock.
 """
 
-from __future__ import annotations
-
 from flowfabric import errors
 
 

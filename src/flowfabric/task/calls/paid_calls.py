@@ -10,34 +10,28 @@
 
 # ruff: noqa: SLF001 - a paid call works with the blocks around it, which are of its base class
 
-from __future__ import annotations
-
 import hashlib
 import logging
+from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from flowfabric import errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, HoldBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
-from flowfabric.core.journal.roles import Role
+from flowfabric.contracts.spending import OverLimit
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.calls.reservations import REQUESTS, Amounts, ReserveBlock, largest
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.blocks import transparent_context
 from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Mapping
-
-    from flowfabric.contracts.spending import OverLimit
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

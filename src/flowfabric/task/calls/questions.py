@@ -12,16 +12,15 @@ changed question is not asked again in these cases:
 - The question has already been asked again ``CHANGES_MAX`` times in this attempt.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.journal import FORMAT_4, JournalEntry
 from flowfabric.contracts.suspensions import Choice, Prompt
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import (
@@ -36,15 +35,10 @@ from flowfabric.core.journal.roles import (
 )
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.journal import Journal, JournalCall
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import Journal, JournalCall
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

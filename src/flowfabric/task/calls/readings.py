@@ -1,20 +1,16 @@
 """The calls that read from the store: the time, a flow's inputs and the resuming signals."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import Undecodable, decode_result
 from flowfabric.contracts.flows import FixParentResultsArgs
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
 from flowfabric.core.journal.contract import type_misfit
 from flowfabric.core.journal.roles import Role, owner_of, role_of
 from flowfabric.task.journal.entries import attachment_key
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.journal.journal import Journal
+from flowfabric.task.runtime import Runtime
 
 
 async def now(runtime: Runtime) -> int:

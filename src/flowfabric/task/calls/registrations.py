@@ -6,39 +6,33 @@ A rollback runs the unchanged ones, and fails for the others.
 One that the earlier input has not registered has no digest to compare, so it can only be warned of.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.ids import plain_text
-from flowfabric.contracts.journal import FORMAT_5, CompensationState
-from flowfabric.core.journal.roles import Role
+from flowfabric.contracts.journal import FORMAT_5, CompensationState, JournalEntry
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import uninterrupted
 from flowfabric.reruns.variables import application_variables
 from flowfabric.task.calls.steps import require_recordable
 from flowfabric.task.journal.compensations import Compensation
+from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.matching.format_4.bound_values import format_4_digest
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import DeclaredCall, declared_call
 from flowfabric.util import arguments
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.task.journal.gate_log import GateLog
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.journal.step_options import StepOptions
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

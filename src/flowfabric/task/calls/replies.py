@@ -1,21 +1,17 @@
 """Answering a request. The journal names the answer by its request, so no other call can take its entry."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import encode_message, require_size
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import NAME_CHARS_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.replies import REQUEST_CATEGORY, WriteReplyArgs
 from flowfabric.core.journal.roles import Role
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task.calls.notes import Execute, write_once
 from flowfabric.task.journal.signals import ReceivedSignal
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.arguments import refusal
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.runtime import Runtime
 
 
 async def answer(runtime: Runtime, request: ReceivedSignal, value: Any, *, is_declined: bool) -> None:

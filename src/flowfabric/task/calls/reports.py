@@ -1,19 +1,14 @@
 """Stream frames and progress reports, which have no journal entries and are sent again by every run."""
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.codec import encode_value
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
 from flowfabric.reruns.branches import is_inside_step
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.runtime import Runtime
 
 before_emit: Final[ContextVar[Callable[[], Awaitable[None]] | None]] = ContextVar(
     "flowfabric_before_emit", default=None

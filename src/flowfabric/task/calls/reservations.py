@@ -14,13 +14,11 @@ An uncaught ``BudgetExceeded`` fails the run without a retry, because a retry co
 when it is the ``__cause__`` of any exception but ``Retry``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import Counter
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -42,11 +40,9 @@ from flowfabric.task.journal.reserved_blocks import enclosing_reservations, open
 from flowfabric.task.journal.step_values import step_bytes
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.arguments import amounts as checked_amounts
 from flowfabric.util.arguments import refusal, require
-
-if TYPE_CHECKING:
-    from flowfabric.task.runtime import Runtime
 
 Amounts = dict[str, int]
 

@@ -1,27 +1,22 @@
 """Preparing a restart, which takes effect when the handler returns the call's value."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from flowfabric.codec import require_size
 from flowfabric.contracts.journal import JOURNAL_FORMAT
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.rounds import NextRound, RequireEndedChildrenArgs
 from flowfabric.errors import InvalidInput
-from flowfabric.handlers import BoundCall, input_name_of
+from flowfabric.handlers import BoundCall, Handler, input_name_of
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.listeners import is_handler
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.handlers import Handler
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 # A restart fits the handler's result type. Checkers infer nothing from `-> None`, hence the default.
 Result = TypeVar("Result", default=None)

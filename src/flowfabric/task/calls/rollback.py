@@ -21,8 +21,6 @@ After a success, ``on_end`` functions neither await nor cancel the children, and
 completes the run without the remaining functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools
@@ -32,7 +30,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import asdict, replace
 
@@ -57,15 +55,13 @@ from flowfabric.task.calls.cleanup import PATIENCE_S, clean_up, is_on_its_way
 from flowfabric.task.calls.registrations import CHANGED, store_registrations
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.cleanup import RollbackCleanup
+from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.matching.earlier_attempts import attempts_that_registered
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.task.journal.compensations import Compensation
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

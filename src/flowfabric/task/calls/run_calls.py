@@ -12,19 +12,19 @@ In a thread without the handler's context variables, only calls to children are 
 sync handler's ``asyncio.run(main())`` stays on the worker if ``main`` has started other tasks or timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
 import uuid
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
-from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.journal import FORMAT_4, JournalEntry
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.reads import ServerTimeArgs
@@ -44,16 +44,11 @@ from flowfabric.reruns.lifetimes.unwinding import is_ending
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.calls.own_lock import wait_for_own_lock
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.journal.waits import Wait
 from flowfabric.task.matching.fingerprints import digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import Journal, JournalCall
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
+lazy from flowfabric.core.registry import result_type_of
 
 T = TypeVar("T")
 
@@ -167,9 +162,6 @@ class JournalledCalls:
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Journal a call that consists of a single command; see ``call``."""
-        # The registry is imported here because importing it loads all record modules.
-        from flowfabric.core.registry import result_type_of  # noqa: PLC0415
-
         returns = result_type_of(type(command))
         return await self.call(
             sender, name, lambda repeatable: repeatable.execute(command), returns, (command,)

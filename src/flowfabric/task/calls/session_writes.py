@@ -3,24 +3,19 @@
 The step would be recorded as done, although its writes are lost if the handler waits, fails or crashes.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, cast
+import functools
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, cast
 
 from flowfabric.frameworks.flask_contexts import flask_app
 from flowfabric.frameworks.flask_sessions import unsaved_writes
 from flowfabric.handlers.exceptions import Fatal
+from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import unwrapped
 
-if TYPE_CHECKING:
-    import functools
-    from collections.abc import Callable, Coroutine
-
-    from flowfabric.reruns.ordering.gate import Gate
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.runtime import Runtime
-
-    TryOnce = Callable[[functools.partial[Any], Gate], Coroutine[Any, Any, Any]]
+type TryOnce = Callable[[functools.partial[Any], Gate], Coroutine[Any, Any, Any]]
 
 FLASK_SQLALCHEMY: Final = "flask_sqlalchemy"
 

@@ -9,12 +9,11 @@ are immutable, so a wait whose outcome is discarded continues under a new journa
 - the question that the wait shows to people has changed; see ``questions``.
 """
 
-from __future__ import annotations
-
 import logging
 import uuid
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -23,13 +22,17 @@ from flowfabric.codec import Undecodable
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
 from flowfabric.contracts.ids import plain_text
-from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.journal import JournalEntry, JournalKind
 from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.policy import TimeoutBehavior
+from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.suspensions import (
     FreshWaitpoint,
+    Prompt,
     ResumePolicy,
     SuspendExecutionArgs,
+    SuspensionReasonCode,
+    UnreadableSignal,
     UsePendingWaitpoint,
     validate_suspend,
 )
@@ -45,7 +48,10 @@ from flowfabric.task.calls.restarts import listening
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.signals import (
+    PublishedWaitpoint,
+    ReceivedSignal,
     SignalTimeout,
     answer_schema,
     binding_for,
@@ -57,16 +63,7 @@ from flowfabric.task.journal.signals import (
 )
 from flowfabric.task.journal.waits import Wait
 from flowfabric.task.matching.fingerprints import digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.signals import ResumeSignal
-    from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

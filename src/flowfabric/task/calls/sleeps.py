@@ -1,18 +1,12 @@
 """Sleeping until a time that the journal records."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import Role
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.waits import Wait
 from flowfabric.task.matching.fingerprints import digest_of
-
-if TYPE_CHECKING:
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 
 async def sleep(runtime: Runtime, duration_ms: int, name: str, *, until_ms: int | None = None) -> None:

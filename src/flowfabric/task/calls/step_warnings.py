@@ -1,16 +1,12 @@
 """The warnings about a step's result."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from flowfabric.codec.lost_types import first_change
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 log = logging.getLogger("flowfabric.worker")
 

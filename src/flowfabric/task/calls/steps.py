@@ -1,11 +1,10 @@
 """The life cycle of a step: look it up in the journal, run it, and record and deliver its result."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 from flowfabric.codec import require_result_type
 from flowfabric.contracts.check import check
@@ -24,12 +23,8 @@ from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.step_definitions import bind, definition_of, unwrapped
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.task.runtime import Runtime
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 

@@ -1,23 +1,16 @@
 """Running the steps of a stopped handler's clean-up blocks, which ``journal.stopped_cleanup`` admits."""
 
-from __future__ import annotations
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-from flowfabric.core.journal.roles import Role
-from flowfabric.task.calls.tries import Tries
+from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.task.calls.tries import Invoke, Tries
+from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.journal.stopped_cleanup import Place
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from functools import partial
-
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.task.calls.tries import Invoke
-    from flowfabric.task.journal.journal import JournalCall
-    from flowfabric.task.journal.step_options import StepOptions
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 
 async def as_cleanup(

@@ -5,18 +5,14 @@ of frames thus depends on timing, so they are no events of the handler. Only a f
 occurs at the same places of the text in every run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from flowfabric.contracts.limits import FRAME_BYTES_MAX
 from flowfabric.reruns.calls import engine_code
 from flowfabric.task.calls import reports
-
-if TYPE_CHECKING:
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 FRAME_CHARS_MAX: Final = FRAME_BYTES_MAX // 4
 """The maximum number of characters in a frame. A character takes up to four bytes in UTF-8."""

@@ -10,8 +10,6 @@ A step's ``StopIteration`` reaches the handler as a ``RuntimeError``, as from an
 deadline or unlimited retries still grows the journal if each try catches the error of an inner step or wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -23,7 +21,8 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from types import FrameType
+from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -48,7 +47,7 @@ from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
-from flowfabric.task.calls.session_writes import FLASK_SQLALCHEMY, refusing_unsaved
+from flowfabric.task.calls.session_writes import FLASK_SQLALCHEMY, TryOnce, refusing_unsaved
 from flowfabric.task.calls.step_warnings import warn_of_late_success
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import Cleanup, is_out_of_budget, leaves
@@ -60,15 +59,10 @@ from flowfabric.task.journal.step_values import coded_step_bytes
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.leases.shields import CHECK_S
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from types import FrameType
-
-    from flowfabric.task.calls.session_writes import TryOnce
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,7 +1,5 @@
 """Charging a handler's usage to budgets and to the execution's own cost, and enforcing their limits."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hashlib

@@ -1,9 +1,7 @@
 """Publishing a waitpoint before the handler waits on it."""
 
-from __future__ import annotations
-
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.codec.schemas import payload_schema
 from flowfabric.contracts.ids import plain_text
@@ -12,9 +10,7 @@ from flowfabric.core.journal.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task.journal.signals import PublishedWaitpoint
 from flowfabric.task.matching.fingerprints import digest_of
-
-if TYPE_CHECKING:
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 DEFAULT_EXPIRY: Final = timedelta(days=1)
 """The default of ``expires_in``, recognised by its identity. Unlike a given value, it does not end a wait."""

@@ -9,31 +9,26 @@ before the ``on_end`` functions, and each undone step gets a ``step_undone`` eve
 A step that a sibling's failure has cancelled is not undone, or one bad item would undo a whole ``map``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import dis
 import inspect
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from types import CodeType
+from typing import Any, cast
 
 from flowfabric.contracts.journal import UndoneStep
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.calls import engine_code
 from flowfabric.task.calls.rollback import run_compensation
+from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.shielded_steps import ShieldedSteps
 from flowfabric.task.matching.bound_values import bound_digest
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from types import CodeType
-
-    from flowfabric.task.journal.compensations import Compensation
-    from flowfabric.task.journal.shielded_steps import ShieldedSteps
-    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -4,16 +4,11 @@ Groups are the only source of the former, so any other cancellation is a lost ra
 own ``cancel()``. The innermost cause counts. A re-run finds the same one, because it follows the order.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from flowfabric.reruns.branches import Member
+from flowfabric.reruns.branches import Branch, Member
 from flowfabric.reruns.lifetimes.services import host_of
-
-if TYPE_CHECKING:
-    from flowfabric.reruns.branches import Branch
 
 
 def is_given_up(branch: Branch, called_at: int) -> bool:

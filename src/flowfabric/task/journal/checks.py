@@ -1,17 +1,13 @@
 """The points at which a journal consults the code that compares its calls; see ``matching.matcher``."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.core.journal.roles import JournalKey, Role
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.ordering.gate import Gate
-    from flowfabric.task.journal.failures import Failure
+lazy from flowfabric.core.journal.roles import JournalKey, Role
+lazy from flowfabric.reruns.branches import Branch
+lazy from flowfabric.reruns.ordering.gate import Gate
+lazy from flowfabric.task.journal.failures import Failure
 
 
 class Repetition(Enum):

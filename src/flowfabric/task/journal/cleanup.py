@@ -5,29 +5,22 @@ exit of a context manager or while a cancellation is handled, or in a branch tha
 its duration, the branch is in the cancel scope of the compensations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from types import CodeType
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-from flowfabric.core.journal.roles import unescape
+from flowfabric.core.journal.roles import JournalKey, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import Branch, CancelScope, CoroutineWrapper
+from flowfabric.reruns.branches import Branch, BranchingRun, CancelScope, CoroutineWrapper
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
+from flowfabric.task.journal.compensations import Compensations
 from flowfabric.task.leases.lease import SWALLOWED_MAX
 
-if TYPE_CHECKING:
-    from types import CodeType
-
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.reruns.branches import BranchingRun
-    from flowfabric.task.journal.compensations import Compensations
-
-Site: TypeAlias = "tuple[tuple[CodeType, int], ...]"
+type Site = tuple[tuple[CodeType, int], ...]
 """The lines from which a call is made."""
 
 _abandoned: Final[list[object]] = []

@@ -1,16 +1,12 @@
 """The warnings about clean-up in ``finally`` and ``except`` blocks."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from flowfabric.handlers import Handler
+lazy from flowfabric.handlers import Handler
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,25 +1,19 @@
 """The compensations that a handler has registered, and the re-run in which a rollback collects them."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, NamedTuple
 
-from flowfabric.contracts.journal import FORMAT_4, CompensationState
+from flowfabric.contracts.journal import FORMAT_4, CompensationState, JournalEntry
 from flowfabric.core.journal.roles import ADDABLE, JournalKey, Role, role_of
 from flowfabric.reruns.activity import Counts
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
 from flowfabric.reruns.lifetimes.cut_groups import CutGroups
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.reruns.variables import Variables
-    from flowfabric.task.journal.step_options import StepOptions
+lazy from flowfabric.contracts.leases import ClaimedWork
+lazy from flowfabric.reruns.variables import Variables
+lazy from flowfabric.task.journal.step_options import StepOptions
 
 
 class Compensation(NamedTuple):

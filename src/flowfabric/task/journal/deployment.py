@@ -1,14 +1,10 @@
 """The properties of a worker's deployment that a handler run depends on."""
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, Protocol
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from flowfabric.handlers import Handler
+lazy from flowfabric.handlers import Handler
 
 
 class StepTracing(Protocol):

@@ -4,23 +4,18 @@ A failure or a cancellation is recorded only if another call follows it, so that
 again. An attempt whose end depends on one keeps it here instead, in an entry that no re-run looks up.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from flowfabric.contracts.journal import FORMAT_6
 from flowfabric.core.journal.order import Flag, Splice
 from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role
+from flowfabric.task.journal.entries import Entries
+from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes
 from flowfabric.task.stored_errors.exceptions import StepFailure
-
-if TYPE_CHECKING:
-    from flowfabric.task.journal.entries import Entries
-    from flowfabric.task.journal.gate_log import GateLog
 
 logger = logging.getLogger("flowfabric.worker")
 

@@ -1,9 +1,8 @@
 """Reading and writing the journal entries of one handler run."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import (
@@ -16,14 +15,10 @@ from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.core.journal.contract import Rule, shown_call, type_misfit
 from flowfabric.core.journal.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role, unescape
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
+from flowfabric.task.journal.checks import Checks
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
+from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Stop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from flowfabric.task.journal.checks import Checks
-    from flowfabric.task.leases.engine import LeasedEngine
 
 
 class Entries:

@@ -9,25 +9,16 @@
 - The same rules apply to the tries of a step and the calls inside that step.
 """
 
-from __future__ import annotations
-
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from flowfabric.core.journal.roles import Role
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.errors import BudgetExceeded
 from flowfabric.handlers.exceptions import Retry
-from flowfabric.reruns.calls import next_tick
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Sequence
-
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.calls import Timer
-    from flowfabric.task.stored_errors.exceptions import StepFailure
+from flowfabric.reruns.branches import Branch
+from flowfabric.reruns.calls import Timer, next_tick
+lazy from flowfabric.task.stored_errors.exceptions import StepFailure
 
 Cleanup = Callable[[], Awaitable[None]]
 

@@ -7,23 +7,18 @@ They are kept apart from a call's failures, because an execution that is cancell
 see them.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Sequence
+from typing import Any, NoReturn
 
 import msgspec
 
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.journal.roles import FATAL_ERROR_NAME, JournalKey, Role
+from flowfabric.task.journal.entries import Entries
+from flowfabric.task.journal.failures import Failure
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.entries import Entries
-    from flowfabric.task.journal.failures import Failure
 
 
 class FatalError(msgspec.Struct, frozen=True):

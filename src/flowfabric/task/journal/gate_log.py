@@ -1,18 +1,19 @@
 """Storing the order in which call outcomes and timers reached the handler, with failures and deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import hashlib
 import logging
 import time
-from typing import TYPE_CHECKING, Final, NoReturn
+from collections.abc import Callable, Sequence
+from typing import Final, NoReturn
 
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.order import Event, Splice, decode_splice, encode_splice, key_digest
 from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role, attachment_role, split
+from flowfabric.reruns.calls import Timer
+from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.ordering.order import Change, Order
 from flowfabric.reruns.ordering.restorations import deleted_places
 from flowfabric.task.journal.entries import Entries, attachment_key
@@ -20,12 +21,6 @@ from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures,
 from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.reruns.calls import Timer
-    from flowfabric.reruns.ordering.gate import Gate
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -10,19 +10,18 @@ that this run has delivered so far.
 5. Leaving the block returns the outcome to the handler, in the order that the ``Gate`` determines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math
 import sys
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from flowfabric import errors
 from flowfabric.contracts.ids import plain_text
-from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
+from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalEntry, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME
 from flowfabric.core.journal.order import Flag
@@ -37,7 +36,16 @@ from flowfabric.core.journal.roles import (
     unescape,
 )
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, recording
+from flowfabric.reruns.branches import (
+    UNORDERED,
+    Branch,
+    BranchingRun,
+    Member,
+    Try,
+    active_branch,
+    journal_name,
+    recording,
+)
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.lifetimes.blocks import is_unwinding
@@ -55,17 +63,10 @@ from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
 from flowfabric.task.journal.slips import Lack, Slip, missing_await, still_lacking
 from flowfabric.task.journal.stopped_cleanup import StoppedCleanup
-from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.leases.engine import LeasedEngine
+from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.reruns.branches import BranchingRun
-    from flowfabric.task.journal.deployment import Deployment
-    from flowfabric.task.leases.engine import LeasedEngine
-    from flowfabric.task.leases.lease import Lease
+lazy from flowfabric.task.journal.deployment import Deployment
 
 
 class Journal(Entries):

@@ -1,7 +1,5 @@
 """The ``task.reserve`` blocks that enclose the running code, for use by the journal and budget waits."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final, Protocol
 

@@ -4,17 +4,13 @@ The hooks are installed when a process opens its first block, and affect only co
 stay installed, because tracers wrap the same methods.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.task.journal.reserved_blocks import ReservedBlock, enclosing_reservations
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @functools.cache

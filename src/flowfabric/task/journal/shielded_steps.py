@@ -13,13 +13,12 @@ Each shielded try costs one more commit, which lets ``explain`` name the step th
 shielded step that reads another branch's queue needs a ``timeout``, or a cancellation could wait for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.core.journal.left_steps import (
@@ -31,19 +30,15 @@ from flowfabric.core.journal.left_steps import (
     with_lost_steps,
 )
 from flowfabric.core.journal.roles import JournalKey, Role, attachment_role
+from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.calls import next_tick
+from flowfabric.reruns.branches import Branch
+from flowfabric.reruns.calls import Call, next_tick
 from flowfabric.task.journal.cancellers import is_given_up
+from flowfabric.task.journal.entries import Entries
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.calls import Call
-    from flowfabric.task.journal.entries import Entries
+lazy from flowfabric.core.explain import endings
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -265,8 +260,6 @@ class ShieldedSteps:
         """Warn of the left steps of a run that is ending. If it ``completes``, only the lost ones count."""
         lost = (name for name in +self._lost if attachment_role(name) is not Role.UNDO)
         if steps := with_lost_steps([step for step in self._listed if step.is_lost or not completes], lost):
-            from flowfabric.core.explain import endings  # noqa: PLC0415 - imports the rules
-
             claim, words = self._journal.claim, endings.left_steps_words(steps)
             warn(
                 log,

@@ -1,15 +1,14 @@
 """The signals that a handler receives, and the waitpoints at which they arrive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from flowfabric.codec import Undecodable, decode_accepted, decode_value
 from flowfabric.codec.json_form import write_json
 from flowfabric.codec.schemas import payload_schema, stated_schema
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.contracts.suspensions import (
     Choice,
@@ -22,9 +21,6 @@ from flowfabric.core.payloads.payload_schemas import payload_misfit, remaining_m
 from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.journal import JournalEntry
 
 Payload = TypeVar("Payload", default=Any)
 

@@ -1,13 +1,9 @@
 """Slips: mistakes in a handler that the engine observes, and for which it holds the run back."""
 
-from __future__ import annotations
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.reruns.calls import Call
+lazy from flowfabric.reruns.calls import Call
 
 
 class Slip(NamedTuple):

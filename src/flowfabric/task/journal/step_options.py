@@ -1,7 +1,5 @@
 """The options of a step."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

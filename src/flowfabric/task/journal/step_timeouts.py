@@ -4,18 +4,12 @@ A try's deadline is recorded before its first suspension. It applies again only 
 re-run never interrupts code that an earlier run has finished in time.
 """
 
-from __future__ import annotations
-
+import asyncio
 import hashlib
-from typing import TYPE_CHECKING
 
 from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role
 from flowfabric.reruns.branches import current_tries
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from flowfabric.task.journal.entries import Entries
+lazy from flowfabric.task.journal.entries import Entries
 
 
 class StepTimeout:

@@ -1,15 +1,14 @@
 """Encoding a step's result for the journal, and decoding it into the annotated type."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
 import typing
 from collections import abc
+from collections.abc import Callable
 from contextlib import suppress
 from types import BuiltinFunctionType, FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -26,16 +25,12 @@ from flowfabric.codec.type_hints import (
     substitute,
     without_metadata,
 )
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.handlers import Handler
 from flowfabric.handlers.interactive import has_prompt
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.engine.codecs import Codecs
-    from flowfabric.task.leases.engine import LeasedEngine
+lazy from flowfabric.engine.codecs import Codecs
+lazy from flowfabric.task.leases.engine import LeasedEngine
 
 _RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
 """The standard library functions that call a callable argument and have no return annotation.

@@ -9,36 +9,28 @@
 - So are the steps in the blocks of a running step's own function, which no rollback calls again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
+from collections.abc import Generator
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.policies import may_retry
+from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import TIMEOUT
-from flowfabric.reruns.branches import Member, current_tries
-from flowfabric.reruns.calls import engine_code
+from flowfabric.reruns.branches import Branch, Member, current_tries
+from flowfabric.reruns.calls import Call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import frames_of_caller, is_in_block, is_unwinding, own_frames
 from flowfabric.task.journal.cleanup_warnings import IN_RACE_OR_STEP, MAY_BE_SKIPPED, warn_of_cleanup
-from flowfabric.task.leases.engine import LEASE_LOST
+from flowfabric.task.leases.engine import LEASE_LOST, LeasedEngine
 from flowfabric.task.leases.lease import CLEANUP_POLL_S, Phase, Stop
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from flowfabric.handlers import Handler
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.calls import Call
-    from flowfabric.task.leases.engine import LeasedEngine
 
 
 class Place(Enum):

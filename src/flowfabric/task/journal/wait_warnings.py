@@ -1,21 +1,15 @@
 """The warnings about waits that may never end, or that keep their worker."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.reruns.branches import Branch, Member
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.task.stored_errors.placeholders import inspecting
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.contracts.leases import ClaimedWork
 
 log = logging.getLogger("flowfabric.worker")
 

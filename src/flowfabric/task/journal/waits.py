@@ -10,14 +10,13 @@
 - A short sleep of a handler with ``stay`` delays the suspension too; see ``leases.stay``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -30,15 +29,16 @@ from flowfabric.contracts.branches import (
 )
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.executions import DelayExecutionArgs
-from flowfabric.contracts.journal import NewSleep, RetriedTry
+from flowfabric.contracts.journal import JournalEntry, NewSleep, RetriedTry
 from flowfabric.contracts.limits import AWAITED_EXECUTIONS_MAX, BRANCH_WAITS_MAX, FAILING_CALLS_MAX
+from flowfabric.contracts.replies import AwaitedValue
 from flowfabric.contracts.suspensions import (
     SuspendAlreadySatisfied,
     SuspendExecutionArgs,
     SuspensionReasonCode,
 )
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import INTERRUPTION_NAME, Role
+from flowfabric.core.journal.roles import INTERRUPTION_NAME, JournalKey, Role
 from flowfabric.core.topics import children_topic, ended_topic, execution_topic, value_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
@@ -49,22 +49,14 @@ from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
 from flowfabric.reruns.lifetimes.cleanups import cleanup_place, is_cleaning_up
-from flowfabric.task.journal.journal import JournalCall, waits_label
+from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.journal import Journal, JournalCall, waits_label
 from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures, warn_of_kept_slot
 from flowfabric.task.leases.late_release import LateRelease
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.replies import AwaitedValue
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.task.journal.gate_log import GateLog
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.leases.stay import Stay
+lazy from flowfabric.task.leases.stay import Stay
 
 log = logging.getLogger("flowfabric.worker")
 

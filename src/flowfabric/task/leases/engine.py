@@ -10,41 +10,36 @@
   because a failover has lost an earlier write under the lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable, require_decoded
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.check import check
+from flowfabric.contracts.executions import UpdateProgressArgs
+from flowfabric.contracts.journal import CachedEntry, JournalEntry
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.core.journal.roles import JournalKey
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.outages import is_outage, may_pass
+from flowfabric.reruns.branches import Branch, BranchingRun, Try
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import LogBuffer
 from flowfabric.task.leases.progress import ProgressBuffer
 from flowfabric.task.leases.shields import Shields
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.executions import UpdateProgressArgs
-    from flowfabric.contracts.journal import CachedEntry, JournalEntry
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.observability.log_policy import LogPolicy
-    from flowfabric.reruns.branches import Branch, BranchingRun, Try
-    from flowfabric.task.leases.outages import Outage
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.observability.log_policy import LogPolicy
+lazy from flowfabric.task.leases.outages import Outage
 
 R = TypeVar("R")
 

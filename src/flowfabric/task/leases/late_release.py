@@ -4,21 +4,17 @@ A cancellation of a waiting run needs a worker only if the handler has clean-up 
 wait passes through the same blocks as a cancellation, so the calls that they make meanwhile show this.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import DelayExecutionArgs
+from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import LEASE_HOLDER, UNWIND_S, Stop
-
-if TYPE_CHECKING:
-    from flowfabric.task.leases.engine import LeasedEngine
 
 
 class LateRelease:

@@ -26,41 +26,35 @@ repeat recorded calls.
 A handler is never stopped by the local clock alone: a lease that may have expired is renewed before new work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import sys
 import time
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import Context
 from enum import Enum, StrEnum, auto
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 from flowfabric import errors
 from flowfabric.codec.errors import WITHHELD, may_quote_value
 from flowfabric.contracts.executions import ExpireReason
-from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
+from flowfabric.contracts.leases import ClaimedWork, RenewLeaseArgs, ReportStopArgs
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
+from flowfabric.reruns.branches import Try
 from flowfabric.reruns.calls import Call, next_tick
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, HeldBackInterrupt, LeaseLostInterrupt
+from flowfabric.task.leases.logs import LogBuffer
+from flowfabric.task.leases.pool_wait import PoolWait
+from flowfabric.task.leases.progress import ProgressBuffer
+from flowfabric.task.leases.shields import Shields
 from flowfabric.task.leases.writes import WriteCount
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.reruns.branches import Try
-    from flowfabric.task.leases.logs import LogBuffer
-    from flowfabric.task.leases.pool_wait import PoolWait
-    from flowfabric.task.leases.progress import ProgressBuffer
-    from flowfabric.task.leases.shields import Shields
-    from flowfabric.task.leases.stay import Stay
+lazy from flowfabric.task.leases.stay import Stay
 
 LEASE_HOLDER: Final = "lease_holder"
 """The ``source`` of the commands that a worker sends under a lease."""

@@ -8,14 +8,14 @@ records have to be recognised as repeats:
 - The records after the last recorded call may be old or new. Each has a *place*, by which the store decides.
 """
 
-from __future__ import annotations
-
 import hashlib
+import logging
 import math
 import threading
 import time
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,17 +23,11 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.logs import LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
 from flowfabric.core.journal.roles import JournalKey, call_digest, shown_parts
 from flowfabric.engine.outages import may_pass
-from flowfabric.reruns.branches import Try
+from flowfabric.reruns.branches import Branch, Try
 from flowfabric.util.escapes import escape_line
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    import logging
-    from collections.abc import Callable
-
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.ordering.gate import Gate
+lazy from flowfabric.contracts.leases import ClaimedWork
+lazy from flowfabric.reruns.ordering.gate import Gate
 
 COMMAND_BYTES_MAX: Final = 256 * 1_024
 """The approximate size of the records in one command, which must pass any proxy along with other commands."""

@@ -4,20 +4,16 @@ A command is repeated with the same request id, so that it takes effect once, un
 sender gives up. The start and the end of an outage are each logged once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Final, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from flowfabric import errors
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.outages import QUIET_S, is_full_for_all
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 R = TypeVar("R")
 

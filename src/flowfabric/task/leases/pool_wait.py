@@ -1,13 +1,8 @@
 """The time that a run waits for a pool process, a rehearsal or the store, which no timeout counts."""
 
-from __future__ import annotations
-
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class PoolWait:

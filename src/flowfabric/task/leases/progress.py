@@ -4,22 +4,17 @@ A newer report replaces one that has not been sent. Every other command under th
 so no frame, result or outcome overtakes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import Interrupt
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.executions import UpdateProgressArgs
 
 INTERVAL_S: Final = 0.1
 """The time from sending one report to sending the next, unless another command is waiting."""

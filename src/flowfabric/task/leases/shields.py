@@ -6,21 +6,16 @@
 - A try loses its shield while all of it waits, or if it needs a lock that such a blocked branch holds.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from contextvars import Context
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX
+from flowfabric.core.journal.roles import JournalKey
 from flowfabric.reruns.awaits import State, awaited_lock, held_locks
 from flowfabric.reruns.branches import BranchingRun, Try, current_tries
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.core.journal.roles import JournalKey
 
 CHECK_S: Final = 0.1
 """How often the steps are checked for waits, while other code is blocked behind them."""

@@ -3,19 +3,14 @@
 A sleep is recorded as usual, so any worker can continue the run. Only the release of the lease is left out.
 """
 
-from __future__ import annotations
-
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Protocol
 
 from flowfabric.contracts.limits import STAY_MS_MAX
 from flowfabric.contracts.reads import ReadExecCoreFieldsArgs
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.leases import ClaimedWork
+lazy from flowfabric.contracts.leases import ClaimedWork
 
 _LEASE_ID: Final = "current_lease_id"
 _STOPS: Final = ("lease_revoked_at", "cancelled_by", "is_pause_pending")

@@ -1,13 +1,8 @@
 """A limit on how far concurrent commands may get ahead of one that may have to be repeated."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Window:

@@ -1,17 +1,16 @@
 """The worker's count of the writes under a lease, by which the store detects that a failover has lost one."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.budgets import ReportUsageArgs
 from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
-from flowfabric.contracts.ids import AcknowledgedEntry, FenceWrites
+from flowfabric.contracts.ids import AcknowledgedEntry, FenceWrites, WriteRanges
 from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs, StepRecorded
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.questions import RequestApprovalArgs
@@ -22,10 +21,6 @@ from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs, SuspendExecutionArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.lease_writes import with_write
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.ids import WriteRanges
 
 C = TypeVar("C", bound="Command[Any]")
 

@@ -9,8 +9,6 @@ its attributes, or in the module of the record's class. A large table is read ag
 replaced.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os
@@ -21,10 +19,11 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.handlers import BoundCall
 from flowfabric.task.matching.call_values import UNKNOWN, values_of_call
+from flowfabric.task.matching.sources import Sources
 from flowfabric.task.matching.user_values import (
     MAPPINGS,
     SEQUENCES,
@@ -40,10 +39,6 @@ from flowfabric.task.matching.user_values import (
     scalar_text,
 )
 from flowfabric.util.classes import is_a
-
-if TYPE_CHECKING:
-    from flowfabric.task.matching.sources import Sources
-
 
 PARTS_MAX: Final = 20_000
 """The number of values that are read one by one. With more, the compensation's values are unknown."""

@@ -1,20 +1,15 @@
 """Finding the place in a handler from which a call comes."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from types import CodeType, FrameType
+from typing import Final
 
+from flowfabric.reruns.branches import Branch
+from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.matching.fingerprints import digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import CodeType, FrameType
-
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.task.journal.gate_log import GateLog
 
 _BELOW_HANDLER: Final = ("asyncio.", "flowfabric.worker.", "flowfabric.reruns.")
 _NOT_HANDLER: Final = sys.stdlib_module_names | {"flowfabric"}

@@ -12,22 +12,22 @@ of dependencies are ignored. A repeatedly passed collection of more than 1,000 i
 is read again only when an item is added, removed or replaced.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib
 from collections import deque
+from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from itertools import chain, takewhile
 from operator import is_, itemgetter, methodcaller
 from types import BuiltinMethodType, EllipsisType, FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from flowfabric.handlers import BoundCall
 from flowfabric.task.matching.fingerprints import purpose_of
+from flowfabric.task.matching.sources import Sources
 from flowfabric.task.matching.user_values import (
     MAPPINGS,
     SEQUENCES,
@@ -42,11 +42,6 @@ from flowfabric.task.matching.user_values import (
     record_fields,
     scalar_text,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from flowfabric.task.matching.sources import Sources
 
 Values: TypeAlias = dict[int, int]
 """The digest of each part, by its *path*: a checksum of the way to the part, with the flags below."""

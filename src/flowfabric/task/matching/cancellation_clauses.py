@@ -4,8 +4,6 @@ A suspension enters ``finally`` blocks and cancels branches, so the journal sees
 It does not enter these blocks in the handler's own task, so only the source shows them.
 """
 
-from __future__ import annotations
-
 import ast
 import linecache
 from functools import lru_cache

@@ -4,19 +4,14 @@ They keep their results, even if their calls have other arguments now. But if th
 item, as by removing the one before it, a result would go to another item, and an item would be repeated.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Sequence
+from typing import NoReturn
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.core.journal.roles import JournalKey, Role, shown_parts
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.entries import Entries
+lazy from flowfabric.task.journal.entries import Entries
 
 
 class Correction:

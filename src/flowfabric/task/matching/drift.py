@@ -12,13 +12,11 @@ failed call, a leftover, a compensation, a call inside a step or an ``except`` b
 them, or a request whose query may hold a credential.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -28,6 +26,7 @@ from flowfabric.core.journal.drift import drifted_calls_in
 from flowfabric.core.journal.roles import DRIFT_NAME, JournalKey, Role
 from flowfabric.handlers import BoundCall
 from flowfabric.reruns.sync.threads import uninterrupted
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.matching.drift_holds import DriftHold
 from flowfabric.task.matching.user_values import (
     MAPPINGS,
@@ -38,9 +37,6 @@ from flowfabric.task.matching.user_values import (
     record_fields,
 )
 from flowfabric.util.classes import is_a
-
-if TYPE_CHECKING:
-    from flowfabric.task.journal.journal import Journal
 
 _VALUES_MAX: Final = 1_000
 """How many values among a call's arguments are searched for the classes that a reason names."""

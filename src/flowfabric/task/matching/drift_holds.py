@@ -6,22 +6,17 @@ Each entry replaces the one before it, and one without calls ends the hold-back.
 Another minor version of Python also ends the hold-back.
 """
 
-from __future__ import annotations
-
 import dis
 from bisect import bisect_left
+from collections.abc import Sequence
 from functools import cached_property, lru_cache
 from types import CodeType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core.journal.roles import DRIFT_HOLD_NAME, JournalKey, Role, call_digest
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.fingerprints import digest_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.task.journal.journal import Journal
 
 HELD_CALLS_MAX: Final = 1_000
 """How many of a run's drifted calls are stored. Later ones do not keep it held back after a deployment."""

@@ -1,19 +1,14 @@
 """Finding the attempt that has registered a compensation which the last attempt does not reach."""
 
-from __future__ import annotations
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.matching.leftovers.log import LeftoverLog
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.task.matching.versions import precedes
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.journal import Journal
 
 
 class EarlierAttempt(NamedTuple):

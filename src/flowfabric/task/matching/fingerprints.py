@@ -4,27 +4,23 @@
 A fingerprint selects an entry only among a failed attempt's records in a journal of format 4.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import hashlib
 import inspect
 import sys
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
 from pathlib import PurePath
 from types import CodeType, FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from flowfabric.handlers import BoundCall
 from flowfabric.util.classes import DICTS, is_a
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
 
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
 _CONSTANT_LOADS: Final = ("LOAD_COMMON_CONSTANT", "LOAD_CONST", "LOAD_SMALL_INT")

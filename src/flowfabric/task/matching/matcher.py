@@ -4,33 +4,27 @@ The journal consults it through ``journal.checks``. A call reports its lookup wi
 with ``before_running``. A first attempt without a failure builds none of its parts.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
-from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
+from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalEntry
 from flowfabric.core.journal.roles import DRIFT_HOLD_NAME, JournalKey, Role
+from flowfabric.reruns.branches import Branch
+from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.task.journal.checks import Ending, KeyRequest
+from flowfabric.task.journal.failures import Failure
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.drift import Drift
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.retries import Format4Retries
 from flowfabric.task.matching.leftovers.retries import Retries
+from flowfabric.task.matching.sources import Sources
 from flowfabric.task.matching.versions import JournalGuard
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.ordering.gate import Gate
-    from flowfabric.task.journal.checks import Ending, KeyRequest
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
-    from flowfabric.task.matching.sources import Sources
+lazy from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 
 _MARKERS: Final = (Role.LEFTOVERS, Role.FAILED_CLEANUP)
 

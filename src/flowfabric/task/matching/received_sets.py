@@ -8,24 +8,20 @@ Looser evidence would stop correct handlers, and a set subclass with a fixed ord
 results.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import re
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.codec.type_shapes import shape_of
 from flowfabric.task.matching.fingerprints import encoded
 from flowfabric.task.matching.user_values import items_of, members_of, record_fields
 from flowfabric.util.classes import is_a
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 EFFORT_MAX: Final = 500_000
 """The bytes of arguments that one run may go through for the calls of one name, in search of a proof."""

@@ -1,15 +1,14 @@
 """The places from which a handler gets its values: its input, and the objects outside its run."""
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
+from collections.abc import Mapping
 from inspect import unwrap
 from types import (
     FunctionType,
     ModuleType,
 )
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.task.matching.user_values import (
     MAPPINGS,
@@ -23,9 +22,6 @@ from flowfabric.task.matching.user_values import (
     record_fields,
 )
 from flowfabric.util.classes import is_a
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 class Sources:

@@ -5,24 +5,19 @@ may accept other calls than the code that wrote the journal, so a tool's branch 
 In journals of format 3, the ordinals of tool steps span all turns, and only their times tell turns apart.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Callable
 from math import inf
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.contract import Rule
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.versions import JournalGuard
+from flowfabric.core.journal.roles import JournalKey
+lazy from flowfabric.task.journal.journal import Journal
+lazy from flowfabric.task.matching.versions import JournalGuard
 
 _CAUSE: Final = "The agent's tools, their parameters or their approvals have changed since that turn"
 

@@ -1,12 +1,11 @@
 """Looking into a user's objects and closures without running any of their code."""
 
-from __future__ import annotations
-
 import dis
 import functools
 import gc
 import inspect
 from collections import UserDict, UserList, deque
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -20,14 +19,11 @@ from types import (
     MemberDescriptorType,
     SimpleNamespace,
 )
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 from flowfabric.codec.json_form import field_keys
 from flowfabric.util.classes import DICTS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
 
 SCALARS: Final = (
     str,

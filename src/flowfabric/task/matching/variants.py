@@ -11,14 +11,13 @@ before its first call begins, and a re-run finds the variant by them:
    until another call has asked for that variant. The execution is held back if none does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
+from typing import Final, NoReturn, TypeAlias
 
 from flowfabric.contracts.journal import FORMAT_5, ChangedCall
 from flowfabric.core.journal.contract import Rule
@@ -26,11 +25,7 @@ from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import Try, current_tries
 from flowfabric.reruns.calls import engine_code
 from flowfabric.task.journal.entries import attachment_key
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.task.journal.journal import Journal
+from flowfabric.task.journal.journal import Journal
 
 Traits: TypeAlias = frozenset[tuple[str, str]]
 """The names of a call's traits, each with a digest of its value."""

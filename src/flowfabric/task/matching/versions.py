@@ -14,8 +14,6 @@ There are five symptoms:
 A submission that replaces a recorded one counts as a renamed step, unless the handler has ``strict=False``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -23,39 +21,33 @@ import sys
 import time
 from bisect import bisect_right
 from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import accumulate, chain
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
 from flowfabric.codec import Undecodable
-from flowfabric.contracts.journal import FORMAT_6
+from flowfabric.contracts.journal import FORMAT_6, JournalEntry
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, Role, role_of
+from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, JournalKey, Role, role_of
 from flowfabric.handlers.exceptions import Fatal, Retry
 from flowfabric.reruns.awaits import State
-from flowfabric.reruns.branches import Member
+from flowfabric.reruns.branches import Branch, Member
+from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failures import leaves
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.step_values import step_value
+from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.ordering.gate import Gate
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.corrections import Correction
 
 log = logging.getLogger("flowfabric.worker")
 

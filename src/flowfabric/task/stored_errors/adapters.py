@@ -3,21 +3,17 @@
 Most exceptions need no adapter. This module imports no library, and recognises classes by name.
 """
 
-from __future__ import annotations
-
 import io
 import sys
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from flowfabric.task.stored_errors.imports import package_of
 from flowfabric.task.stored_errors.instances import allocate, attributes_of, set_attributes
 from flowfabric.task.stored_errors.lazy_texts import evaluated, is_lazy
 from flowfabric.task.stored_errors.placeholders import NotStored, snapshot_of
 from flowfabric.util.redaction import MASK, Redactor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 BODY_BYTES_MAX: Final = 128 * 1024
 BODY_TIMEOUT_S: Final = 2.0

@@ -5,14 +5,13 @@ among the existing classes. If an exception's class does not exist yet or is amb
 built; see ``stand_ins``.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from types import FrameType, ModuleType
+from typing import Any, Final
 
 from flowfabric.task.stored_errors import imports
 from flowfabric.task.stored_errors.earlier_modules import MOVED
@@ -20,10 +19,6 @@ from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored
 from flowfabric.task.stored_errors.records import ClassName, StoredClass
 from flowfabric.task.stored_errors.stand_ins import adopt_future_classes, described_by, stand_in
 from flowfabric.util.redaction import Redactor, is_secret_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from types import FrameType
 
 CLASS_ATTRIBUTES_MAX: Final = 64
 CONSTANT_CHARS_MAX: Final = 200

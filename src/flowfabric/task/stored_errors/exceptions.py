@@ -4,10 +4,6 @@ A rebuilt exception has the original's class, arguments, attributes and cause, b
 exception cannot be rebuilt, the execution is held back until its code changes.
 """
 
-# ruff: noqa: PLC0415 - the rest of the package is loaded at the first failure, to keep imports fast
-
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 
@@ -17,6 +13,10 @@ from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, inspecting
 from flowfabric.task.stored_errors.records import StoredClass, StoredObject, printable
 from flowfabric.util.redaction import Redactor, mask
+lazy from flowfabric.task.stored_errors.classes import ClassFinder
+lazy from flowfabric.task.stored_errors.instances import allocate
+lazy from flowfabric.task.stored_errors.reader import Reader
+lazy from flowfabric.task.stored_errors.writer import Writer
 
 SUMMARY_CHARS_MAX: Final = 1_000
 FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
@@ -66,8 +66,6 @@ def failure_of(error: BaseException) -> StepFailure:
 
     Call this before the handler sees the exception, since the handler may change it or consume its response.
     """
-    from flowfabric.task.stored_errors.writer import Writer
-
     with inspecting(), suppress(Exception):
         # A re-run may need the answer link in an exception that it catches. The journal holds the waitpoint's
         # token anyway, and the server masks both.
@@ -108,8 +106,6 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
         hold_back: the function that holds the execution back. It is called immediately if the exception
             cannot be rebuilt, or later if the handler uses an attribute that was not stored.
     """
-    from flowfabric.task.stored_errors.reader import Reader
-
     try:
         with inspecting():
             if not failure.objects:
@@ -133,9 +129,6 @@ def _error_of_old_format(failure: StepFailure, function: Any, hold_back: HoldBac
     The exception's constructor is called, because the old format has no other way to restore fields that are
     implemented in C.
     """
-    from flowfabric.task.stored_errors.classes import ClassFinder
-    from flowfabric.task.stored_errors.instances import allocate
-
     mro = tuple(
         (module, name, "generated" if "<locals>" in name else "name") for module, name in failure.classes
     )

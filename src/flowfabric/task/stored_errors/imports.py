@@ -5,19 +5,15 @@ only if an ``import`` statement in the step's own code names it, or if it is on 
 modules.
 """
 
-from __future__ import annotations
-
 import dis
 import importlib
 import importlib.util
 import inspect
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any, Final
 
 FUNCTIONS_MAX: Final = 100
 """The maximum number of functions, reachable from a step's function, to search for imports."""

@@ -1,7 +1,5 @@
 """Reading an object's state, and creating an object with that state without calling its constructor."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import sys

@@ -4,8 +4,6 @@ Their text is not known when they are stored. It depends on the active language 
 ``ngettext_lazy`` on the number that the text is formatted with.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import Any, Final
 

@@ -3,20 +3,15 @@
 If a handler uses a placeholder, its execution is held back until its code changes.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.task.stored_errors.records import StoredClass
+lazy from flowfabric.task.stored_errors.records import StoredClass
 
 HoldBack: TypeAlias = Callable[[str], NoReturn]
 

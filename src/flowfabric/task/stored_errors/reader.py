@@ -4,14 +4,13 @@ If the exception itself, a member of an exception group or a cause cannot be reb
 back immediately. Any other object that cannot be rebuilt becomes a placeholder.
 """
 
-from __future__ import annotations
-
 import base64
 import enum
 import re
 from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -32,9 +31,6 @@ from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject
 from flowfabric.task.stored_errors.scalars import SCALAR_READERS
 from flowfabric.task.stored_errors.stand_ins import with_fixed_text, without_attributes
 from flowfabric.util.redaction import MASK
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 _COLLECTIONS: Final[dict[str, type]] = {"tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}

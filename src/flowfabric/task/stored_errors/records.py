@@ -4,8 +4,6 @@ A value is plain JSON or ``{"$": tag, "v": data}``. Objects refer to each other 
 circular references are kept.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec

@@ -1,18 +1,14 @@
 """Standard library value types that are stored as text or numbers and restored exactly."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import pathlib
+from collections.abc import Callable
 from decimal import Decimal
 from fractions import Fraction
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
-from zoneinfo import ZoneInfo
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from zoneinfo import ZoneInfo
 
 
 def _write_time(value: dt.datetime | dt.time) -> list[Any]:

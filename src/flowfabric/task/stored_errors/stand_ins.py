@@ -3,18 +3,13 @@
 A stand-in has the original class's name and is caught by the same ``except`` clauses.
 """
 
-from __future__ import annotations
-
 import weakref
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, refuse
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from flowfabric.task.stored_errors.records import StoredClass
+from flowfabric.task.stored_errors.records import StoredClass
 
 _DESCRIPTION: Final = "_flowfabric_stored_class"
 _ADOPTING: Final = "_flowfabric_stand_ins"

@@ -4,8 +4,6 @@ Objects are written breadth first, so the exception's own attributes come before
 attribute may use at most half of the remaining budget, so a large attribute cannot displace small ones.
 """
 
-from __future__ import annotations
-
 import base64
 import enum
 import math
@@ -13,10 +11,10 @@ import re
 import sys
 import traceback
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import FrameType, FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -35,9 +33,6 @@ from flowfabric.task.stored_errors.placeholders import snapshot_of
 from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable, tagged
 from flowfabric.task.stored_errors.scalars import SCALARS
 from flowfabric.util.redaction import MASK, Redactor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 BUDGET_BYTES: Final = 256 * 1024
 OBJECT_BYTES: Final = 40

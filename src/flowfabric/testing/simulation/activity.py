@@ -1,24 +1,20 @@
 """Tracking of a simulated engine's activity: the calls in progress, and the test's waits for runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.reads import ReadExecCoreFieldsArgs, ServerTimeArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.topics import ended_topic, execution_topic, flow_topic
 from flowfabric.testing.simulation.crashes import SimulatedWorker, current_worker, freeze_if_dead
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import EntryPoint
-    from flowfabric.engine.notifications.notifier import Notifier, Subscription, Waker
+lazy from flowfabric.engine.layers import EntryPoint
+lazy from flowfabric.engine.notifications.notifier import Notifier, Subscription, Waker
 
 R = TypeVar("R")
 

@@ -1,10 +1,8 @@
 """Automatic answers to the signals and approvals that simulated executions wait for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric import errors
 from flowfabric.client.runs import Run
@@ -14,9 +12,7 @@ from flowfabric.contracts.states import WaitpointState
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, PendingWaitpointInfo
 from flowfabric.core.indexes import SEPARATOR, SUSPENDED
 from flowfabric.testing.simulation.timers import members
-
-if TYPE_CHECKING:
-    from flowfabric.engine.engine import Engine
+lazy from flowfabric.engine.engine import Engine
 
 
 class AutoResponder:

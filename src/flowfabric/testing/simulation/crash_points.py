@@ -4,26 +4,22 @@ A step that raises has crash points only after its error is recorded. A place wi
 is one of the engine's own journal entries, and ``(#2)`` marks the second use of a name.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
 from flowfabric import errors, sync
+from flowfabric.app import FlowFabric
 from flowfabric.client.sync.portal import Each
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.core.journal.roles import Role
+from flowfabric.handlers import Handler, Target
 from flowfabric.testing.simulation.runner import Simulation, Stuck
-
-if TYPE_CHECKING:
-    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
-    from flowfabric.app import FlowFabric
-    from flowfabric.contracts.base import Command
-    from flowfabric.handlers import Handler, Target
+lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
 
 # ruff: noqa: SLF001 - this module is part of the simulation
 

@@ -5,8 +5,6 @@ The tasks of a simulated worker therefore run their coroutines through a wrapper
 while the coroutine is left frozen and is never resumed or closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import sys
@@ -14,17 +12,15 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.frameworks.django import close_connections, is_django_ready
 from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper, active_branch
 from flowfabric.reruns.loop.task_factory import new_task
 from flowfabric.reruns.sync.crashed_threads import own_connections
+from flowfabric.worker import Worker
 from flowfabric.worker.isolation import isolation_here
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.workers import RegisterWorkerArgs
-    from flowfabric.worker import Worker
 
 current_worker: Final[ContextVar[SimulatedWorker | None]] = ContextVar("flowfabric_worker", default=None)
 """The simulated worker that the running task belongs to. The task is frozen if that worker crashes.

@@ -4,8 +4,6 @@ The clock moves only when everything is idle: no engine call is in progress, no 
 no duty is due. It then jumps to the next instant at which a duty is due.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools
@@ -16,7 +14,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, cast, overload
+from typing import Any, Final, Self, cast, overload
 
 from flowfabric import errors, sync
 from flowfabric.app import FlowFabric
@@ -29,6 +27,7 @@ from flowfabric.core.records import Execution, key_for
 from flowfabric.core.topics import execution_topic, flow_topic
 from flowfabric.engine.engine import CoreHandler, Engine
 from flowfabric.engine.event_loop import BaseEngine
+from flowfabric.engine.layers import Layer
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.engine.operations.retention_periods import declare_periods
@@ -52,11 +51,8 @@ from flowfabric.testing.simulation.timers import Timers
 from flowfabric.util.arguments import milliseconds
 from flowfabric.util.user_warnings import LoggedWarning, WarningLog
 from flowfabric.worker.heartbeat import renew
-
-if TYPE_CHECKING:
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.layers import Layer
-    from flowfabric.worker.runs.final_rerun import FinalReruns
+from flowfabric.worker.runs.final_rerun import FinalReruns
+lazy from flowfabric.engine.interface import AnyEngine
 
 # ruff: noqa: SLF001 - a simulation replaces an app's private parts: its store and its duties
 

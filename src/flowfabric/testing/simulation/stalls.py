@@ -5,26 +5,20 @@ own code, beside a wait of ``Task``, fails the test once nothing has moved for a
 handlers could resolve it. Any other stall may be real input or output, and is only logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sysconfig
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable
+from types import FrameType
+from typing import Any, Final, NamedTuple
 
 from flowfabric.reruns.awaits import frames_of, state_of
 from flowfabric.reruns.branches import BranchingRun
 from flowfabric.reruns.lifetimes.services import module_of
 from flowfabric.testing.simulation.staying import BLOCKED
 from flowfabric.util.libraries import library_folders
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from types import FrameType
-
-    from flowfabric.testing.simulation.crashes import SimulatedWorker
-
+lazy from flowfabric.testing.simulation.crashes import SimulatedWorker
 
 STALL_S: Final = 3.0
 """The real seconds between two looks at the handlers. It is a stall if none of their code has run between."""

@@ -4,22 +4,16 @@ The store's indexes have neither the ends of their waits nor their asyncio timeo
 running handlers. Only the timeout of a blocked task is virtual; one around real work takes real time.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from flowfabric.reruns.awaits import State
-from flowfabric.reruns.calls import SLEEP
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.reruns.calls import Timer
-    from flowfabric.reruns.ordering.gate import Gate
-    from flowfabric.task.journal.waits import Wait
-    from flowfabric.task.runtime import Runtime
-    from flowfabric.testing.simulation.crashes import SimulatedWorker
+from flowfabric.reruns.calls import SLEEP, Timer
+lazy from flowfabric.reruns.ordering.gate import Gate
+lazy from flowfabric.task.journal.waits import Wait
+lazy from flowfabric.task.runtime import Runtime
+lazy from flowfabric.testing.simulation.crashes import SimulatedWorker
 
 # ruff: noqa: SLF001 - a simulation moves the deadlines of the handlers' timers
 

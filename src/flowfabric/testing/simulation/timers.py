@@ -1,21 +1,17 @@
 """Timers for a simulation: running the engine's background duties, and finding when they are next due."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.core import indexes
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.duties.entries import entries_of
 from flowfabric.engine.duties.loop import sweep
 from flowfabric.engine.duties.periods import current_duties
+from flowfabric.engine.duties.table import Duty
 from flowfabric.engine.operations.lists import load_records
-
-if TYPE_CHECKING:
-    from flowfabric.engine.duties.table import Duty
-    from flowfabric.engine.engine import Engine
-    from flowfabric.stores.base import Store
+from flowfabric.stores.base import Store
+lazy from flowfabric.engine.engine import Engine
 
 _REMOVALS: Final = (
     indexes.RETENTION,

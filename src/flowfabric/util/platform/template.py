@@ -5,8 +5,6 @@ connections. The template does nothing but fork and report exit codes. It ends w
 closes. Its children end with the worker too, but not with the template.
 """
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform != "win32"  # Type checkers skip the rest on Windows.
@@ -24,16 +22,14 @@ import signal
 import socket
 import threading
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait
-from typing import TYPE_CHECKING, Final
+from multiprocessing.process import BaseProcess
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from multiprocessing.process import BaseProcess
-
-    Serve = Callable[[Connection, Connection, int], None]
-    Hide = Callable[[int], None]
+type Serve = Callable[[Connection, Connection, int], None]
+type Hide = Callable[[int], None]
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,23 +1,24 @@
 """A recording as its latest attempt saw it, before the attempt's end prepared a retry or a rollback."""
 
-from __future__ import annotations
-
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.children import ChildGroupView, ReadChildGroupArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
+from flowfabric.contracts.journal import JournalEntry, JournalPage
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.reads import ServerTime, ServerTimeArgs
+from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.signals import ObserveSignalsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.journal.order import decode_splice, encode_splice
 from flowfabric.core.journal.roles import ADDABLE, RUN_FACTS, SUFFIXES, Role, owner_of, role_of, unescape
 from flowfabric.core.payloads.coded_payloads import MARKER, coded_header
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
-from flowfabric.engine.codecs import payloads_in
+from flowfabric.engine.codecs import Codecs, payloads_in
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.outages import FaultLog
 from flowfabric.task.journal.endings import LastEvents, ending_key
@@ -25,13 +26,7 @@ from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.step_values import step_bytes, step_value
 from flowfabric.task.matching.leftovers.log import LeftoverLog
 from flowfabric.task.stored_errors.exceptions import StepFailure
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.journal import JournalEntry, JournalPage
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.engine.codecs import Codecs
-    from flowfabric.worker.debugging.recordings import Recording
+lazy from flowfabric.worker.debugging.recordings import Recording
 
 _RETRY_MARKERS: Final = (Role.RETRY, Role.RESTART, Role.FAILED_CLEANUP)
 _BOOKKEEPING: Final = (

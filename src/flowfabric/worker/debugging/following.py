@@ -8,23 +8,24 @@ state is unchanged, or a compensation has copied it into the journal. A complete
 starts no new step and returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol, cast
+from types import TracebackType
+from typing import Any, Final, Literal, NoReturn, Protocol, cast
 
 from flowfabric.codec import Undecodable
 from flowfabric.codec.untyped import plain_values
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.children import CancelChildrenArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
-from flowfabric.contracts.journal import RecordStepArgs
+from flowfabric.contracts.journal import JournalEntry, RecordStepArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.questions import RequestApprovalArgs
@@ -33,13 +34,18 @@ from flowfabric.contracts.spending import ReserveUsageArgs, SettleUsageArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.roles import Role, role_of
+from flowfabric.engine.codecs import Codecs
 from flowfabric.errors import JournalMismatch
+from flowfabric.handlers import Handler
+from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.handlers.dependencies import Dependency
 from flowfabric.reruns.activity import THREADS_S
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.calls import SLEEP, current_call
+from flowfabric.reruns.calls import SLEEP, Call, current_call
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.step_values import step_value
+from flowfabric.task.runtime import Runtime
 from flowfabric.worker.debugging.attempts import LatestAttempt, NotRecorded
 from flowfabric.worker.debugging.frames import is_at_breakpoint, stack_of, stack_of_error
 from flowfabric.worker.debugging.outcomes import CallOutcome, Outcomes, key_of
@@ -62,21 +68,8 @@ from flowfabric.worker.runs.dry_run import (
 from flowfabric.worker.runs.failures import describe, held_back_reason
 from flowfabric.worker.runs.invocation import arguments_of, with_current_binding
 from flowfabric.worker.runs.outcomes import Failed
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-    from types import TracebackType
-
-    from flowfabric.client.engines import Engines
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.engine.codecs import Codecs
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.carried import CarriedVariables
-    from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.reruns.calls import Call
-    from flowfabric.task.runtime import Runtime
+lazy from flowfabric.client.engines import Engines
+lazy from flowfabric.engine.interface import AnyEngine
 
 UNREACHED_SHOWN: Final = 10
 _WORK: Final = roles.REQUIRED - roles.ADDABLE

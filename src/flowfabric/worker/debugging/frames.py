@@ -1,17 +1,13 @@
 """The frames of a handler's own code, for a traceback or a debugger."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
+from collections.abc import Iterable, Iterator
 from traceback import walk_stack, walk_tb
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.reruns.branches import Branch
+lazy from flowfabric.reruns.branches import Branch
 
 _PLUMBING: Final = ("flowfabric", "asyncio", "threading", "concurrent", "contextlib", "queue")
 

@@ -1,12 +1,12 @@
 """The recorded outcomes of calls and compensations, as text for people."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from flowfabric.codec import Undecodable
 from flowfabric.codec.untyped import plain_values
 from flowfabric.contracts.children import ChildGroupEntry
+from flowfabric.contracts.journal import JournalEntry
+from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.states import state_word
 from flowfabric.core.instants import moment_of
 from flowfabric.core.journal.roles import (
@@ -19,16 +19,12 @@ from flowfabric.core.journal.roles import (
 )
 from flowfabric.core.payloads.coded_payloads import coded_header, describe
 from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.reruns.calls import Call
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.state import state_copy
 from flowfabric.task.stored_errors.exceptions import summary
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.runs import RunView
-    from flowfabric.reruns.calls import Call
-    from flowfabric.worker.debugging.recordings import Recording
+lazy from flowfabric.worker.debugging.recordings import Recording
 
 _LAST_DATE_MS: Final = 253_402_300_799_000
 

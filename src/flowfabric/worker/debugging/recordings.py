@@ -6,16 +6,15 @@ Later releases must read every recording, so a new field needs a default, and no
 nothing can be written. A recording answers all possible reads, because edited code may make other ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json
 import os
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -23,7 +22,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.codec import Offload, Undecodable
 from flowfabric.codec.offload import REFERENCE
-from flowfabric.contracts.base import Value
+from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.children import ChildGroupEntry, ChildGroupView, ReadChildGroupArgs
 from flowfabric.contracts.flows import ParentResults, ReadParentResultsArgs
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
@@ -36,14 +35,9 @@ from flowfabric.contracts.signals import ObservedSignals, ObserveSignalsArgs
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.engine.codecs import Codecs
 from flowfabric.worker.runs.dry_run import MASKED
+lazy from flowfabric.engine.interface import AnyEngine
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.engine.interface import AnyEngine
-
-    Read = Callable[[Command[Any]], Awaitable[Any]]
+type Read = Callable[[Command[Any]], Awaitable[Any]]
 
 VERSION: Final = 1
 FILE_BYTES_MAX: Final = 512 * 2**20

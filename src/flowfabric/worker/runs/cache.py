@@ -5,27 +5,21 @@ with its journal, whose size stands in for the handler's own data. Residents are
 idle time, and in the threads that sync handlers keep.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict
+from collections.abc import Sequence
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.contracts.forks import FORKED_FROM_TAG
-from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
+from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Phase
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 from flowfabric.worker.runs.journals import ENTRY_BYTES, JournalCopy
 from flowfabric.worker.runs.residents import CacheLimits, Resident
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.leases.engine import LeasedEngine
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -1,7 +1,5 @@
 """Opening the dependencies of handlers, and closing them in reverse order."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -10,16 +8,14 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.handlers.dependencies import Dependency, Provider
 from flowfabric.handlers.signatures import underlying_function
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.reruns.sync.threads import HandlerThread
 from flowfabric.task.provider_task import ProviderTask
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.reruns.sync.threads import HandlerThread
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -5,16 +5,16 @@ lease always appears to have expired, so each new step first tries to renew the 
 completes, so the step's function is never called.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self, cast
+from typing import Any, Final, NamedTuple, NoReturn, Self, cast
 
 from flowfabric.codec import Undecodable
 from flowfabric.codec.untyped import plain_values
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     FailExecutionArgs,
@@ -29,7 +29,7 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
     StepRecorded,
 )
-from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
+from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.replies import WriteReplyArgs
 from flowfabric.contracts.streams import AppendFrameArgs
@@ -38,6 +38,9 @@ from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import Role
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
+from flowfabric.handlers import Handler
+from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.handlers.dependencies import Dependency
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import BranchingRun, current_branch
 from flowfabric.reruns.calls import current_call
@@ -46,22 +49,13 @@ from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
+from flowfabric.task.matching.matcher import Matcher
 from flowfabric.worker.runs.invocation import arguments_of, with_current_binding
 from flowfabric.worker.runs.rehearsal import READS
 from flowfabric.worker.runs.runner import Runner
 from flowfabric.worker.slots import Slots
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-
-    from flowfabric.client.engines import Engines
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.carried import CarriedVariables
-    from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.task.matching.matcher import Matcher
+lazy from flowfabric.client.engines import Engines
+lazy from flowfabric.engine.interface import AnyEngine
 
 PATIENCE_S: Final = 30.0
 """How long a handler's code outside of steps may take in a dry run."""

@@ -1,16 +1,12 @@
 """The checks of a handler that has returned or raised, before its run may end."""
 
-from __future__ import annotations
-
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.dropped_coroutines import name_of
 from flowfabric.task.calls.restarts import NOT_RETURNED
-
-if TYPE_CHECKING:
-    from flowfabric.task.runtime import Runtime
+from flowfabric.task.runtime import Runtime
 
 
 def check_return(runtime: Runtime, value: Any) -> None:

@@ -1,15 +1,17 @@
 """Classifying a handler's exception for the retry policy, and describing the exception in readable form."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import traceback
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import UNSTATED, is_named
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final, logged_traceback, reported_category
 from flowfabric.reruns.interrupts import HeldBackInterrupt
@@ -17,13 +19,6 @@ from flowfabric.task.stored_errors.exceptions import RemoteTraceback
 from flowfabric.util.redaction import Redactor, mask
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.contracts.policy import ExecutionPolicy
-    from flowfabric.handlers import Handler
 
 log = logging.getLogger("flowfabric.worker")
 

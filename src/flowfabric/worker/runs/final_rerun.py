@@ -5,10 +5,9 @@ its finished journal, in the way of a rehearsal: no step runs, and its log recor
 behaves differently, the run is held back instead of ending.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -17,24 +16,19 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey
 from flowfabric.engine.outages import current_guard
+from flowfabric.handlers import Handler
+from flowfabric.reruns.branches import Branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
+from flowfabric.task.leases.outages import Outage
 from flowfabric.util.user_warnings import MUTED, origin
 from flowfabric.worker.runs.failures import describe
-from flowfabric.worker.runs.invocation import Invocation, encoded_result
+from flowfabric.worker.runs.invocation import Invocation, WorkerContext, encoded_result
 from flowfabric.worker.runs.outcomes import Failed, HeldBack, Outcome
 from flowfabric.worker.runs.rehearsal import UNWIND_S, RehearsalEngine
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from flowfabric.handlers import Handler
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.task.leases.outages import Outage
-    from flowfabric.worker.runs.invocation import WorkerContext
-    from flowfabric.worker.slots import Slot
+from flowfabric.worker.slots import Slot
 
 PATIENCE_S: Final = 10.0
 """How long the re-run may take. After that, only the calls that it has made are judged."""

@@ -1,17 +1,13 @@
 """Reading the inputs of store formats 1 to 4, which have no binding: the deployed signature decides."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, embedded
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.handlers import Handler
+lazy from flowfabric.contracts.leases import ClaimedWork
+lazy from flowfabric.handlers import Handler
 
 
 def with_named_input(handler: Handler[..., Any], claim: ClaimedWork) -> ClaimedWork:

@@ -1,30 +1,33 @@
 """One call of a handler function from the top: its input, its dependencies, its task and its result."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import inspect
 import logging
 import zlib
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from traceback import clear_frames
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from weakref import ref
 
 from msgspec.structs import replace
 
+from flowfabric.client.submissions import Submissions
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.codec.untyped import reads_plain_values
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
-from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
+from flowfabric.contracts.journal import FORMAT_3, FORMAT_4, JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.payloads.input_bindings import Input, current_binding
+from flowfabric.handlers import Handler
 from flowfabric.handlers.exceptions import Fatal
+from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.calls import engine_code
@@ -42,11 +45,16 @@ from flowfabric.task.calls.withheld_steps import undo_withheld_steps
 from flowfabric.task.cleanup_steps import has_cleanup_steps
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
-from flowfabric.task.journal.deployment import Deployment
+from flowfabric.task.journal.deployment import Deployment, StepTracing
+from flowfabric.task.journal.failures import Failure
+from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import CLEANUP_S, LEASE_HOLDER, Phase
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
+from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
+from flowfabric.task.runtime import Runtime
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+from flowfabric.worker.runs.dependencies import Providers
 from flowfabric.worker.runs.ending_checks import check_error, check_return
 from flowfabric.worker.runs.failures import (
     FINAL,
@@ -57,32 +65,19 @@ from flowfabric.worker.runs.failures import (
 )
 from flowfabric.worker.runs.format_4_inputs import with_named_input
 from flowfabric.worker.runs.outcomes import Outcome, outcome_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-
-    from flowfabric.client.submissions import Submissions
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.handlers import Handler
-    from flowfabric.observability.log_policy import LogPolicy
-    from flowfabric.task.journal.deployment import StepTracing
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.leases.engine import LeasedEngine
-    from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
-    from flowfabric.task.processes import ProcessPool
-    from flowfabric.task.runtime import Runtime
-    from flowfabric.worker.runs.dependencies import Providers
-    from flowfabric.worker.slots import Slot
+from flowfabric.worker.slots import Slot
+lazy from flowfabric.task.processes import ProcessPool
 
 log = logging.getLogger("flowfabric.worker")
+
+type PoolSource = Callable[[], ProcessPool]  # A field's own annotation would import the pool at once.
 
 
 class WorkerContext(NamedTuple):
     """The objects and settings that all runs on one worker share."""
 
     providers: Providers
-    processes: Callable[[], ProcessPool]
+    processes: PoolSource
     submissions: Submissions
     release: str
     tracing: StepTracing | None

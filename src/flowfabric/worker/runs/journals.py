@@ -7,19 +7,13 @@ entries is compared too. If either differs, the whole journal is read again. Tha
 that has replaced the one before it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
+from collections.abc import Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from flowfabric.contracts.journal import ReadJournalArgs
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.leases.engine import LeasedEngine
+from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
+lazy from flowfabric.task.leases.engine import LeasedEngine
 
 ENTRY_BYTES: Final = 512
 """The approximate memory that an entry or a signal needs in addition to its value."""

@@ -1,26 +1,22 @@
 """Computing the lock and the quota key of an execution whose submitter could not compute them."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric.codec import Undecodable
 from flowfabric.codec.untyped import reads_plain_values
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import LockRequested, ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
 from flowfabric.core.journal.contract import type_misfit
+from flowfabric.handlers import Handler
 from flowfabric.handlers.templates import TemplateKey
+from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 from flowfabric.worker.runs.outcomes import HeldBack, Outcome, Released
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.handlers import Handler
-    from flowfabric.task.leases.engine import LeasedEngine
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -3,14 +3,13 @@
 A run has exactly one outcome. The state of its lease takes precedence over the handler's result or exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     DelayExecutionArgs,
@@ -25,13 +24,14 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.core.policies import retry_delay_ms
+from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import is_listed
 from flowfabric.handlers.exceptions import logged_traceback
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.task.calls.backoff import hint_ms, timed_retry, wait_ms_of
 from flowfabric.task.journal.failures import Failure, is_out_of_budget
-from flowfabric.task.leases.engine import LEASE_LOST
-from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
+from flowfabric.task.leases.engine import LEASE_LOST, LeasedEngine
+from flowfabric.task.leases.lease import LEASE_HOLDER, Lease, Phase, Stop
 from flowfabric.task.leases.writes import WriteCount
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -43,12 +43,6 @@ from flowfabric.worker.runs.failures import (
     traceback_of,
     warn_of_swallowed_interrupt,
 )
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.handlers import Handler
-    from flowfabric.task.leases.engine import LeasedEngine
-    from flowfabric.task.leases.lease import Lease
 
 REPEAT_DELAYS_S: Final = (0.05, 0.2, 1.0, 5.0)
 log = logging.getLogger("flowfabric.worker")

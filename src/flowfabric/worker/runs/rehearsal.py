@@ -5,37 +5,31 @@ stopped at its last leftover, or at the first call without a record, as if it we
 providers see no exception. Its log records are dropped, and its time is added to the attempt's timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import current_guard
+from flowfabric.handlers import Handler
 from flowfabric.reruns.branches import UNORDERED, current_branch
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, is_interrupt
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Stop
+from flowfabric.task.leases.outages import Outage
+from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.util.user_warnings import MUTED, origin
-from flowfabric.worker.runs.invocation import Invocation
+from flowfabric.worker.runs.invocation import Invocation, WorkerContext
 from flowfabric.worker.runs.outcomes import Failed, Outcome
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from flowfabric.contracts.base import Command
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.handlers import Handler
-    from flowfabric.task.leases.outages import Outage
-    from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
-    from flowfabric.worker.runs.invocation import WorkerContext
-    from flowfabric.worker.slots import Slot
+from flowfabric.worker.slots import Slot
 
 R = TypeVar("R")
 

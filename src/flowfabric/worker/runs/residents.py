@@ -4,35 +4,29 @@ Every claim has an asyncio task that holds its lease and slot and reports its ou
 in a separate task, which each claim's task follows until the handler ends or is suspended again.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.journal import CachedEntry
+from flowfabric.contracts.journal import CachedEntry, JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.engine.outages import current_guard
 from flowfabric.frameworks.held_connections import HeldConnections
 from flowfabric.frameworks.sentry import current_scopes, use_scopes
+from flowfabric.handlers import Handler
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.reruns.lifetimes.thread_generators import ThreadGenerators
+from flowfabric.task.leases.engine import LeasedEngine
+from flowfabric.task.leases.lease import Lease
 from flowfabric.task.residence import PausedRun, ThreadHoldings, release_journal, rerun_cause
+from flowfabric.worker.runs.dependencies import Providers
+from flowfabric.worker.runs.invocation import Invocation
 from flowfabric.worker.runs.journals import JournalCopy, size_of
 from flowfabric.worker.runs.outcomes import Outcome, Released
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.handlers import Handler
-    from flowfabric.task.leases.engine import LeasedEngine
-    from flowfabric.task.leases.lease import Lease
-    from flowfabric.worker.runs.dependencies import Providers
-    from flowfabric.worker.runs.invocation import Invocation
-    from flowfabric.worker.slots import Slot
+from flowfabric.worker.slots import Slot
 
 RESIDENT_BYTES: Final = 48 * 1_024
 """The approximate memory that a paused handler needs for its frames and the state of its run."""

@@ -1,14 +1,13 @@
 """Running claimed executions: each gets an asyncio task that calls its handler and reports the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from copy import copy as shallow_copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from flowfabric import errors
 from flowfabric.client.submissions import Submissions
@@ -16,11 +15,14 @@ from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
 )
 from flowfabric.contracts.journal import JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
 from flowfabric.frameworks.sentry import SENTRY, fork_scopes
+from flowfabric.handlers import Handler
 from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.handlers.dependencies import Dependency
 from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.observability.logs import bind
 from flowfabric.reruns.interrupts import HeldBackInterrupt
@@ -28,7 +30,10 @@ from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Phase
+from flowfabric.task.leases.outages import Outage
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
+from flowfabric.task.process_failures import LoadFailures
+from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util.user_warnings import current_log, origin, warn
 from flowfabric.util.warning_codes import Code
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
@@ -51,24 +56,13 @@ from flowfabric.worker.runs.outcomes import (
 )
 from flowfabric.worker.runs.rehearsal import rehearse
 from flowfabric.worker.runs.residents import CacheLimits, Resident, may_reside
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
-    from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.task.leases.outages import Outage
-    from flowfabric.task.process_failures import LoadFailures
-    from flowfabric.task.process_places import ProcessPlaces
-    from flowfabric.task.processes import ProcessPool
-    from flowfabric.worker.slots import Slot
+from flowfabric.worker.slots import Slot
+lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.task.processes import ProcessPool
 
 log = logging.getLogger("flowfabric.worker")
 
-Ended: TypeAlias = "Callable[[asyncio.Task[Any]], None]"
+type Ended = Callable[[asyncio.Task[Any]], None]
 
 
 class RunTracing(StepTracing, Protocol):
@@ -163,8 +157,6 @@ class Runner:
 
     def _process_pool(self) -> ProcessPool:
         if self._pool is None:
-            from flowfabric.task.processes import ProcessPool  # noqa: PLC0415 - imports multiprocessing
-
             self._pool = ProcessPool(*self._pool_limits)
         return self._pool
 

@@ -6,9 +6,7 @@ partition. A limit therefore bounds a whole tree of executions, wherever they ru
 The total of a contended ancestor is split into shares. A split record has not exceeded any limit.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -37,9 +35,7 @@ from flowfabric.core.rules.shared.shares import (
     should_split,
     split,
 )
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 STEPS_MAX: Final = 200
 """The maximum number of steps per execution whose costs are tracked separately."""

@@ -4,10 +4,7 @@ With ``per``, an amount counts from its reservation until ``per`` after it is se
 provider between those two, so the limit holds in every window that the provider may count.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import BudgetHeld, HoldBudgetArgs
@@ -28,9 +25,7 @@ from flowfabric.core.rules.budgets.manage import (
     schedule_wake,
 )
 from flowfabric.core.rules.budgets.usage import added, charge, ledger_of, negated
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 @rule(

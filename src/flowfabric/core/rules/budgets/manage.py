@@ -4,10 +4,8 @@ While a budget is closed, the executions attached to it cannot be claimed. The c
 also schedules the unblocking of the executions that wait for it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
@@ -25,9 +23,7 @@ from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.shares import gather, read_total, should_split, split
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 SLICES: Final = 30
 """The number of parts in which a budget with ``per`` keeps a window's usage. More would free room sooner."""

@@ -16,11 +16,10 @@ suspends, or goes first after a window (at most a minute). A request that the bl
 exceeds the limit if waiting for it could be a deadlock.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Iterable
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -28,11 +27,7 @@ from flowfabric.core.commands import OfferRoomArgs, RoomOffered, RoomWanted
 from flowfabric.core.records import Budget, BudgetUsage, RoomPromise, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.budgets.manage import fits, get_usage, schedule_wake, slice_ms
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 PROMISE_MS: Final = 5_000
 """The time for which room is kept for an execution that was woken, or is about to wait."""

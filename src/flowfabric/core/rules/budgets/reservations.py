@@ -9,10 +9,8 @@ Invariants:
   open reservations waits for them to be settled, unless that could be a deadlock; see ``stalls``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -78,9 +76,7 @@ from flowfabric.core.rules.budgets.usage import (
 )
 from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, spends_for_rollback
 from flowfabric.core.rules.shared.shares import count_in_share, net
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RECHECK_MS_MIN: Final = 60_000
 """The minimum interval between checks of a waiting execution's open reservations.

@@ -1,8 +1,6 @@
 """Budget settings: creating and declaring a budget, overriding its limits, and removing overrides."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
@@ -20,7 +18,7 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import LEDGERS_JOINED_EVERY_MS
-from flowfabric.contracts.overrides import Declared, OverridesRemoved
+from flowfabric.contracts.overrides import Declared, OverridesRemoved, SettingValue
 from flowfabric.core.records import FORGOTTEN, PER, Budget, BudgetUsage, Settings, budget_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import (
@@ -39,10 +37,7 @@ from flowfabric.core.rules.budgets.usage import charge, ledger_of
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
 from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.overrides import SettingValue
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 HARD: Final = "hard."
 SOFT: Final = "soft."

@@ -9,24 +9,26 @@ wait last therefore depends on no other waiting reservation, so there is no cycl
 nothing for which others wait keeps nobody from going on, and may always wait.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
+from flowfabric.contracts.spending import ReserveUsageArgs
 from flowfabric.core.filters import digest
-from flowfabric.core.records import BudgetLedger, ChildGroup, Execution, ledger_identity
+from flowfabric.core.records import (
+    Budget,
+    BudgetLedger,
+    BudgetUsage,
+    ChildGroup,
+    Execution,
+    UsageReservation,
+    ledger_identity,
+)
 from flowfabric.core.rules.shared.shares import net
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.contracts.spending import ReserveUsageArgs
-    from flowfabric.core.records import Budget, BudgetUsage, UsageReservation
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 WAITERS_MAX: Final = 100
 """The number of waiters that a reservation names. With more, it stays stalled until it is settled."""

@@ -16,10 +16,8 @@ A report is remembered for a day, under its key or else its request id. In the b
 reports would evict each other's results before a retry arrives.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -56,6 +54,7 @@ from flowfabric.core.records import (
     BudgetLedger,
     BudgetUsage,
     Dedup,
+    Key,
     budget_identity,
     key_for,
     ledger_identity,
@@ -78,10 +77,7 @@ from flowfabric.core.rules.budgets.manage import (
 from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
 from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.shares import count_in_share, read_total
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 Deltas = dict[str, int]
 

@@ -1,7 +1,5 @@
 """Rules that report usage, read a budget and rotate the signing key."""
 
-from __future__ import annotations
-
 from msgspec.structs import asdict
 
 from flowfabric import errors

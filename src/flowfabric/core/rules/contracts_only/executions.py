@@ -1,7 +1,5 @@
 """Rules that read single fields of an execution, or tag, block or expire it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Rules that get or set one flow tag, or manually resolve a finished member's edges."""
 
-from __future__ import annotations
-
 from flowfabric import errors
 from flowfabric.contracts.flows import (
     AckCancelMemberArgs,

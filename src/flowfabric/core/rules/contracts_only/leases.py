@@ -3,9 +3,8 @@
 Workers use ``leases.claim`` instead.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection
+from typing import Any
 
 from flowfabric import errors
 from flowfabric.contracts.base import Command
@@ -54,11 +53,7 @@ from flowfabric.core.rules.leases.grants import (
 from flowfabric.core.rules.shared.fencing import handle_of, has_lost_lease
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 @rule(ClaimExecutionArgs)

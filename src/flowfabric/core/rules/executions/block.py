@@ -8,9 +8,7 @@ searches for blocked executions. A worker that registered earlier is found by a 
 ``ROUTE_CHECK_MS`` after the block or when the last other blocker is removed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -31,7 +29,7 @@ from flowfabric.contracts.blocking import (
 )
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import Settled, UnblockRouteArgs
-from flowfabric.core.records import Blocker
+from flowfabric.core.records import Blocker, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import not_active
@@ -45,10 +43,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.state import BLOCKER_ORDER, is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 KIND_OF_REASON: Final[dict[str, BlockerKind]] = {
     BlockingReason.WAITING_FOR_BUDGET: BlockerKind.BUDGET,

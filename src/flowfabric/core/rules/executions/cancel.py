@@ -1,8 +1,6 @@
 """Ending an execution from outside its handler, by cancellation, a deadline or an attempt timeout."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.executions import (
@@ -31,9 +29,7 @@ from flowfabric.core.rules.shared.rounds import begin_pending_round
 from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal, public_state
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 FLOW_CASCADE: Final = "flow_cascade"
 SYSTEM_TIMEOUT: Final = "system_timeout"

@@ -3,9 +3,7 @@
 Repeating either command with the same fence returns the first result and changes nothing.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -52,9 +50,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.state import public_state
 from flowfabric.core.vocabulary import Continuation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RETRIED: Final = "failed_retry_scheduled"
 """The reason that is recorded when a lease is released because the attempt failed and will be retried."""

@@ -4,9 +4,7 @@ The next claim continues the same attempt, whose frame stream stays open. Repeat
 same fence returns the first result and changes nothing.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -45,9 +43,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.state import public_state
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 WORKER_DELAY = "worker_delay"
 WAITING_CHILDREN = "waiting_children"

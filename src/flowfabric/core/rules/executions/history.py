@@ -1,9 +1,5 @@
 """Paginated queries for an execution's attempts and signals."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.contracts.history import (
     AttemptInfo,
     ListAttemptsArgs,
@@ -13,12 +9,9 @@ from flowfabric.contracts.history import (
     SignalInfo,
 )
 from flowfabric.core.projection import project
-from flowfabric.core.records import PastAttempt, Signal, Traceback
+from flowfabric.core.records import Attempt, Execution, PastAttempt, Signal, Traceback
 from flowfabric.core.registry import rule
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Attempt, Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 @rule(ListAttemptsArgs, query=True)

@@ -1,8 +1,6 @@
 """Read-only rules that return information about a single execution."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from flowfabric.contracts.reads import (
     AttemptSummary,
@@ -19,7 +17,7 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
 from flowfabric.core.filters import FAILURES, failing_try_of, failure_step_of, matches, successor_of
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
+from flowfabric.core.records import Execution, ExecutionResult, Key, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.history import tracebacks_of
 from flowfabric.core.rules.lanes import with_lane_blocker
@@ -36,10 +34,7 @@ from flowfabric.core.state import (
 )
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.errors import ExecutionNotFound
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 class ExecutionCommand(Protocol):

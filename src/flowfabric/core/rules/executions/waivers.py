@@ -1,21 +1,15 @@
 """Waiving strictness for one execution. Only the worker's latest report decides whether that is possible."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.waivers import ExecutionWaived, WaiveExecutionArgs
+from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 @rule(WaiveExecutionArgs, idempotent=False)

@@ -10,10 +10,6 @@ Invariants:
   is still being built. A finished downstream member does not wait; its join applies again if it is replayed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.flows import (
     ALL_REQUIRED,
@@ -80,10 +76,7 @@ from flowfabric.core.rules.flows.joins import (
     wait_for,
 )
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
-
+from flowfabric.core.work import Work
 
 # Staging and applying edges
 

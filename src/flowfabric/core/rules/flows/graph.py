@@ -1,10 +1,9 @@
 """Helpers that read a flow's records, derive its state and traverse its graph."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.flows import FlowCancellationPolicy
@@ -24,11 +23,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.retention import renewed_flow_hold
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 DROPPED: Final = "dropped"
 """The outcome that a flow records for a member that was cancelled because no join needed it any more."""

@@ -4,10 +4,6 @@ They are fixed once the member's journal relies on them, and are otherwise the c
 member has the member's inputs until it is replayed without its journal.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
@@ -27,9 +23,7 @@ from flowfabric.core.rules.flows.joins import IMPOSSIBLE, SATISFIED, counting_ke
 from flowfabric.core.rules.originals import find_original
 from flowfabric.core.rules.shared.fencing import check_lease
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 @rule(ReadParentResultsArgs, query=True)

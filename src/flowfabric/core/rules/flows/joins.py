@@ -10,9 +10,8 @@ Invariants:
   limited number of edges, and a skipped member queues its own message.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.flows import (
@@ -37,6 +36,7 @@ from flowfabric.core.records import (
     FlowMember,
     FlowNode,
     FlowProgress,
+    Key,
     Link,
     Message,
     flow_identity,
@@ -66,12 +66,7 @@ from flowfabric.core.rules.shared.transitions import (
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 PENDING: Final = "pending"
 SATISFIED: Final = "satisfied"

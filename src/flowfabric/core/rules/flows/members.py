@@ -1,8 +1,6 @@
 """Rules that create, cancel, tag and read flows, and add members to them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.executions import TagsSet
@@ -68,9 +66,7 @@ from flowfabric.core.rules.flows.joins import count_member
 from flowfabric.core.rules.lanes import with_lane_blockers
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.state import is_terminal, public_state
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 REASON_CHARS_SHOWN: Final = 200
 MEMBERS_SHOWN_MAX: Final = 1_000

@@ -1,10 +1,8 @@
 """Creating a whole flow in one commit."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -58,10 +56,7 @@ from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
 from flowfabric.core.rules.shared.debounce import queue_submissions
 from flowfabric.core.rules.submissions import as_given, create_execution, request_digest, with_naming_reversed
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
-
+from flowfabric.core.work import Work
 
 INLINE_SIZE_MAX: Final = 128
 """The maximum number of members plus edges in a graph that is stored inside its flow record.

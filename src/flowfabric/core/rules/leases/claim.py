@@ -5,9 +5,7 @@ decides. An active execution whose lease has expired or was revoked is taken ove
 increments the lease epoch, but only a new attempt gets a new attempt index and id.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -72,9 +70,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 ATTEMPT_TYPE_OF: Final = {
     Continuation.FIRST: AttemptType.INITIAL,

@@ -4,10 +4,6 @@ A grant is bound to the worker id, not the instance id, so another process of th
 claim consumes the grant. A grant is invalid from its expiry time onwards.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.leases import (
@@ -34,9 +30,7 @@ from flowfabric.core.rules.shared.fencing import has_lost_lease
 from flowfabric.core.rules.shared.transitions import mark_lease_lost
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 NOT_RECLAIMABLE = "execution_not_reclaimable"
 PAUSED = "paused_by_operator"

@@ -5,10 +5,6 @@ Until then the lease stays stored, the execution is in the claim index, and the 
 lease. A revoked lease cannot be renewed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
@@ -37,9 +33,7 @@ from flowfabric.core.rules.shared.lost_steps import forget_lost_steps, unrecorde
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
 from flowfabric.core.vocabulary import LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 GONE = {LeaseState.EXPIRED: "already_expired", LeaseState.REVOKED: "already_revoked"}
 

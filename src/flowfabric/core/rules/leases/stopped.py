@@ -6,15 +6,11 @@ would have expired. The worker extends this delay while the handler runs, and en
 A dead worker does neither, so it holds the slot no longer than it would have held the lease.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.leases import ReportStopArgs, ReportStopResult, StopReported
-from flowfabric.core.records import Execution, PendingRelease, key_for
+from flowfabric.core.records import Execution, Key, PendingRelease, key_for
 from flowfabric.core.records.locks import StoppingHandler
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.shared.fencing import not_active
@@ -22,10 +18,7 @@ from flowfabric.core.rules.shared.locks import report_lock_stop
 from flowfabric.core.rules.shared.scheduled_runs import is_running, set_stopping
 from flowfabric.core.rules.shared.transitions import wake_schedule
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def _release_identity(args: ReportStopArgs) -> str:

@@ -18,9 +18,7 @@ A takeover after a crash keeps its admission, and a claim that only computes a l
 but is not counted. Without keys, a new execution queues behind the waiting ones of its lane and priority.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -52,6 +50,7 @@ from flowfabric.core.indexes import eligible_scope, short_digest
 from flowfabric.core.records import (
     Admission,
     Execution,
+    Key,
     PendingRelease,
     QuotaPolicy,
     QuotaWindow,
@@ -80,10 +79,7 @@ from flowfabric.core.rules.shared.shares import (
 )
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 INSTANTS_PER_SHARE_MAX: Final = 128
 """The maximum number of admission times in one share, which is rewritten at each admission."""

@@ -8,13 +8,11 @@ Invariants:
   next admission, and also by a duty, so that the change reaches blocked executions.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.ids import quota_policy_id_of
-from flowfabric.contracts.overrides import Declared, OverridesRemoved
+from flowfabric.contracts.overrides import Declared, OverridesRemoved, SettingValue
 from flowfabric.contracts.quotas import (
     ChangeQuotaLimitsArgs,
     CreateQuotaPolicyArgs,
@@ -34,10 +32,7 @@ from flowfabric.core.rules.quotas.windows import resize_window
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
 from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts, log_action
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.overrides import SettingValue
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 SETTINGS: Final = ("window_seconds", "max_requests", "max_concurrent")
 SECOND_PASS_MS: Final = 5_000

@@ -3,15 +3,11 @@
 The next admission overwrites the oldest entry, so no window can exceed the limit.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.core.records import QuotaPolicy, QuotaWindow, key_for
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 INSTANTS_PER_PIECE: Final = 128
 """The number of ring buffer entries stored in one ``QuotaWindow`` record."""

@@ -7,16 +7,10 @@ A parent is not told of a child's clean-up steps, because each wait may change t
 would be written every time.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric.core.records import CompensatingChildren, Execution, child_id
 from flowfabric.core.rules.rollback.compensations import continue_after_children, has_compensating_children
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def report_compensations(work: Work, child: Execution) -> None:

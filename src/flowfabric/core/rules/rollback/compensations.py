@@ -13,9 +13,7 @@ Invariants:
 - A rollback has no deadline, and neither a budget nor a cancelled flow prevents it from being claimed.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -51,9 +49,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 COMPLETED: Final = "completed"
 """The reason that is recorded when a lease is released because the execution has completed."""

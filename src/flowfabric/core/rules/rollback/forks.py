@@ -13,9 +13,7 @@ Invariants:
   Afterwards, that sharer cannot be replayed with its journal.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -40,11 +38,7 @@ from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import keep_shared_effects
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import ShareState
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def share_compensations(

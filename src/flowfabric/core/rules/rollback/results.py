@@ -4,12 +4,9 @@ Success is then the pending outcome of a rollback, so it is as fixed as any othe
 the handler's lease and leaves the children alone.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
+from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.rollback import FixResultArgs, RollbackInfo
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.projection import project
@@ -19,10 +16,7 @@ from flowfabric.core.rules.rollback.compensations import defer_end, rollback_inf
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.locks import require_lock_for_state
 from flowfabric.core.rules.shared.transitions import keep_shared_effects
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CompleteExecutionArgs
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 @rule(FixResultArgs)

@@ -3,9 +3,8 @@
 The commit does not check the records read here, or every heartbeat would cause a conflict.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.records import (
@@ -13,6 +12,7 @@ from flowfabric.core.records import (
     KindDeclarations,
     KindWorkers,
     Lock,
+    Schedule,
     WorkerRegistration,
     execution_of_ticket,
     kind_identity,
@@ -24,12 +24,7 @@ from flowfabric.core.rules.shared.fencing import has_lost_lease
 from flowfabric.core.rules.workers import is_heartbeat_overdue
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.records import Schedule
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 FIRST_WORKERS: Final = 4
 """The number of registrations that are loaded first. The rest are loaded only if none of these fits."""

@@ -3,24 +3,17 @@
 A returning worker may claim the run seconds before any process ticks its schedule.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.schedules import CatchUp
 from flowfabric.core.cron import scheduled_time, time_after
-from flowfabric.core.records import Schedule, schedule_identity
+from flowfabric.core.records import Execution, Schedule, schedule_identity
 from flowfabric.core.records.schedules import UnattendedTime
 from flowfabric.core.rules.schedules.attendance import first_worker_at
 from flowfabric.core.rules.schedules.due_times import LATE_MS, drop, is_overdue, missed_at
 from flowfabric.core.rules.schedules.templates import template_of
 from flowfabric.core.rules.schedules.ticks import is_regular_run
 from flowfabric.core.state import is_eligible, is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def drop_if_missed(work: Work, run: Execution) -> bool:

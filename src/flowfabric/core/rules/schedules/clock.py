@@ -4,18 +4,12 @@ Each schedule's latest reading of the clock is indexed, so even a process that n
 schedules that are ahead.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric.core.cron import time_after
+from flowfabric.core.records import Schedule
 from flowfabric.core.rules.schedules.due_times import LATE_MS, withdraw
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Schedule
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def latest_plausible(now: int) -> int:

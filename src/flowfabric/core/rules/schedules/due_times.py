@@ -9,17 +9,16 @@ of the queued times, unless ``catch_up`` is ``all``. With ``all`` and ``cancel``
 the missed times, and replaces any regular time that waits there.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
+from collections.abc import Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.schedules import CatchUp, Overlap
 from flowfabric.core.cron import scheduled_time, time_after, times_between
-from flowfabric.core.records import Execution
+from flowfabric.core.records import Execution, Schedule
 from flowfabric.core.records.schedules import UnattendedTime
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.cancel import cancel
@@ -30,12 +29,7 @@ from flowfabric.core.rules.schedules.served import is_served, unmark_served
 from flowfabric.core.rules.schedules.templates import template_of
 from flowfabric.core.rules.shared.scheduled_runs import still_running
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.records import Schedule
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 LATE_MS: Final = 60_000
 """How overdue a scheduled time must be to count as missed."""

@@ -3,16 +3,11 @@
 A time that is waiting out its jitter is dropped by a pause, and queued at once by a change of the schedule.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.records import Schedule
+lazy from flowfabric.core.records import Schedule
 
 
 def count_due(schedule: Schedule, times: Sequence[int], instant: int) -> int:

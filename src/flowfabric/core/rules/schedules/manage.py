@@ -4,10 +4,9 @@ A backfill also runs during a pause. An unfinished run of a deleted schedule cou
 new schedule with the same name.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from flowfabric import errors
 from flowfabric.contracts.schedules import (
@@ -45,11 +44,7 @@ from flowfabric.core.rules.schedules.ticks import (
 )
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.scheduled_runs import still_running, tick_when_stopped
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 UPCOMING: Final = 5
 CHANGED: Final = ScheduleUpdated(changed=True)

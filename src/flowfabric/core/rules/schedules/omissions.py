@@ -1,18 +1,13 @@
 """The record of the scheduled times that were missed or skipped."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from flowfabric.contracts.schedules import SCHEDULE_TAG, ScheduleOmission
 from flowfabric.core.cron import time_after
 from flowfabric.core.events import Event, Family
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.records import Schedule
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.records import Schedule
+lazy from flowfabric.core.work import Work
 
 HISTORY: Final = 10
 """The number of recent runs and omissions stored on a schedule."""

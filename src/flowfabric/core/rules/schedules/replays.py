@@ -7,23 +7,18 @@ the next scheduled time and for a backfill. The end of a run starts the next wai
 A waiting replay goes before queued times, and its wait does not count towards its deadline.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.schedules import Overlap
 from flowfabric.contracts.states import BlockingReason
-from flowfabric.core.records import Blocker, RunQueue, Schedule, schedule_identity
+from flowfabric.core.records import Blocker, Execution, RunQueue, Schedule, schedule_identity
 from flowfabric.core.rules.schedules.due_times import QUEUE_MAX
 from flowfabric.core.rules.shared.scheduled_runs import still_running, tick_when_stopped
 from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 WAITING_REPLAYS_MAX: Final = QUEUE_MAX
 

@@ -4,19 +4,14 @@ A range stands only for the times of the timing under which it ran. After a chan
 days between two weekly runs have not run.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.core.cron import has_run, time_after, times_not_run, with_run, without_run
+from flowfabric.core.records import Schedule
 from flowfabric.core.records.schedules import ServedTimes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.core.records import Schedule
 
 TIMINGS_MAX: Final = 16
 """The number of timings whose ranges are kept apart. Older ones are merged into one range."""

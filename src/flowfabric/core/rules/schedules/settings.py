@@ -1,14 +1,13 @@
 """Schedule settings: creating and declaring a schedule, overriding its timing, and removing overrides."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.durations import parse_duration_ms
-from flowfabric.contracts.overrides import OverridesRemoved
+from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.overrides import OverridesRemoved, SettingValue
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import (
     CatchUp,
@@ -45,11 +44,7 @@ from flowfabric.core.rules.schedules.ticks import (
 )
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.operator_log import creation_denied
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.contracts.overrides import SettingValue
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 SETTINGS: Final = ("when", "overlap", "catch_up", "jitter_ms")
 """The overridable schedule settings. ``when`` is the interval, or the cron expression with its time zone.

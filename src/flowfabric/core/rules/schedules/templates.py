@@ -1,9 +1,5 @@
 """The template from which a schedule's runs are submitted."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from flowfabric import errors
@@ -13,9 +9,7 @@ from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.records import Schedule, ScheduleTemplate, key_for
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.util.constants import DEFAULT_LANE
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:

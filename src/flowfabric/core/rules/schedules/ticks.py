@@ -8,9 +8,7 @@ A run's time zone is stored in a tag, so a run that already has 64 tags gets a f
 that does not know a schedule's zone leaves that schedule to the other processes.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -68,9 +66,7 @@ from flowfabric.core.rules.shared.scheduled_runs import (
 from flowfabric.core.rules.shared.transitions import start_next_replay, unblock_replay
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RUNS_PER_TICK: Final = 100
 

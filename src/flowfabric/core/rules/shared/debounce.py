@@ -1,11 +1,11 @@
 """Keeping a run that only queues behind the debounced run of its lock and kind that has an older input."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.overlap import OverlapAction
@@ -16,12 +16,7 @@ from flowfabric.core.records import Execution, NewestRun, key_for, lock_identity
 from flowfabric.core.rules.shared.locks import is_waiting, waiting_runs
 from flowfabric.core.rules.shared.transitions import add_blocker, time_blocker
 from flowfabric.core.vocabulary import BlockerKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from flowfabric.contracts.executions import CreateExecutionArgs
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 EARLIER_RUNS_MAX: Final = 16
 

@@ -7,13 +7,13 @@ The list is bounded, because a ``map`` with thousands of failing items would oth
 record for each.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.journal import RetriedTries
 from flowfabric.contracts.limits import FAILING_CALLS_MAX
 from flowfabric.core.commands import CheckFailingArgs, Settled
 from flowfabric.core.filters import FAILING, group_id
@@ -23,18 +23,13 @@ from flowfabric.core.records import (
     FailingCall,
     FailingMarker,
     JournalRecord,
+    Key,
     failing_identity,
     journal_identity,
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.contracts.journal import RetriedTries
-    from flowfabric.core.records import Key
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 CHECK_MS: Final = 3_600_000
 """The interval at which a marker is compared with its execution."""

@@ -1,20 +1,15 @@
 """Requesting the failure hook of an execution that ends. See ``core.rules.failure_hooks``."""
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.filters import failure_step_of, successor_of
 from flowfabric.core.policies import REPORTED
 from flowfabric.core.records import Ending, Execution, Message
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 FAILED: Final = "failed"
 """The type of the outbox message that submits a failure hook."""

@@ -13,13 +13,12 @@ ends it. Expiry only allows other workers to reclaim the execution. Until one do
 and its next command renews the lease.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.handles import Handle, HandleKind, HandlePayload, encode_handle
 from flowfabric.contracts.ids import (
     OPERATOR_OVERRIDE,
@@ -42,10 +41,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import RULES
 from flowfabric.core.rules.shared.transitions import regain_lease
 from flowfabric.core.vocabulary import LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 R = TypeVar("R")
 

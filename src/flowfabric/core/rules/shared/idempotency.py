@@ -4,19 +4,13 @@ Each record has a scope, which starts with the execution id, and a digest of the
 counting when its window ends, even if it has not been deleted yet.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.commands import ForgetDedupArgs, Settled
 from flowfabric.core.indexes import FOREVER
 from flowfabric.core.records import Dedup, key_for
 from flowfabric.core.registry import no_subject, rule
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def recall(work: Work, scope: str, dedup_key: str, digest: bytes | None = None) -> bytes | None:

@@ -1,14 +1,9 @@
 """Replacing an execution's stored input."""
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING
 
 from flowfabric.core.records import Execution, Payload
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def set_input(work: Work, execution: Execution, data: bytes, encoding: str | None, name: str) -> None:

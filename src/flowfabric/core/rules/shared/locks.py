@@ -4,14 +4,13 @@ Replaying a parent with its journal does not run a child again that relied on an
 sees the same failure. A failed rollback can always be replayed, and sees the state that it first read.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
@@ -24,19 +23,14 @@ from flowfabric.core.records import (
     LockState,
     LockUse,
     NewestRun,
+    PendingResult,
     StoppingHandler,
     execution_of_ticket,
     lock_identity,
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState, LockPhase
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.executions import CompleteExecutionArgs
-    from flowfabric.core.records import PendingResult
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def lock_blocker(execution: Execution) -> Blocker | None:

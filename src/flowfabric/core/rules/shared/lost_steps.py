@@ -4,9 +4,8 @@ A lost step counts as interrupted until a later try of it starts. From then on, 
 account for it. A lease knows only the steps' names, so the next worker lists the calls that it reaches.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -14,12 +13,8 @@ from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.journal.left_steps import LEFT_STEPS_MAX, LEFT_STEPS_NAME, decode_left_steps
 from flowfabric.core.journal.roles import Role, owner_of, step_title
 from flowfabric.core.records import Execution, JournalRecord, journal_identity
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from flowfabric.contracts.leases import RenewLeaseArgs
-    from flowfabric.core.work import Work
+lazy from flowfabric.contracts.leases import RenewLeaseArgs
+lazy from flowfabric.core.work import Work
 
 NAMED_MAX: Final = 8
 """How many different names a list of runs shows."""

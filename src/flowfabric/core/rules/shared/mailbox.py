@@ -10,29 +10,22 @@ Invariants:
   unless the execution has restarted, because its input then builds on signals whose keys must stay.
 """
 
-from __future__ import annotations
-
 import uuid
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.states import WaitpointState
-from flowfabric.core.conditions import Arrival, awaits
+from flowfabric.core.conditions import Arrival, Satisfiers, awaits
 from flowfabric.core.questions import is_approval
-from flowfabric.core.records import BufferedSignal, Signal, Waitpoint
+from flowfabric.core.records import BufferedSignal, Execution, Signal, Waitpoint
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name, has_signal, remove_signal, signals_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from flowfabric.contracts.conditions import ResumeCondition
-    from flowfabric.core.conditions import Satisfiers
-    from flowfabric.core.records import Execution
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 MAILBOX: Final = "mailbox"
 """The waitpoint key and close reason of the closed waitpoint record that stores a mailbox."""

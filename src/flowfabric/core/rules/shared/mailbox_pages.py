@@ -6,20 +6,14 @@ keeps a summary of each page, so signals are counted without loading a page, and
 that contain its signal's name.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
+from collections.abc import Collection, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from flowfabric.core.records import MailboxPage, PageSummary
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from flowfabric.core.records import BufferedSignal, Waitpoint
-    from flowfabric.core.work import Work
+from flowfabric.core.records import BufferedSignal, MailboxPage, PageSummary, Waitpoint
+lazy from flowfabric.core.work import Work
 
 PAGE_SIGNALS: Final = 32
 

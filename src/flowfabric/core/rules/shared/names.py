@@ -5,15 +5,11 @@ namespace may therefore obtain such an id only from one of its own names, so tha
 another namespace will need.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 _VERSION_DIGIT: Final = 14
 

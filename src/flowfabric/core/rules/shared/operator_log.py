@@ -7,9 +7,7 @@ second entry.
 The routine work of background duties is not logged, because it only executes earlier instructions.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -17,12 +15,10 @@ from flowfabric import errors
 from flowfabric.contracts.events import ExportLogged, LogExportArgs
 from flowfabric.core.commands import ActLogged, LogActArgs
 from flowfabric.core.events import Event, Family
+from flowfabric.core.records import Execution, Flow
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.util.redaction import mask
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, Flow
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def log_action(

@@ -11,23 +11,16 @@ Invariants:
   declare.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.overrides import Override
+from flowfabric.contracts.overrides import Declarer, Override, SettingValue
 from flowfabric.core.digests import content_digest
-from flowfabric.core.records import Settings, WorkerRegistration, worker_identity
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from flowfabric.contracts.overrides import Declarer, SettingValue
-    from flowfabric.core.records import Record
-    from flowfabric.core.work import Work
+from flowfabric.core.records import Record, Settings, WorkerRegistration, worker_identity
+lazy from flowfabric.core.work import Work
 
 HISTORY_MAX: Final = 8
 WORKERS_MAX: Final = 3

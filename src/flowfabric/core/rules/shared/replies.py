@@ -1,19 +1,13 @@
 """The records of requests, and the state of an awaited reply or note. See ``core.rules.replies``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
 from flowfabric.contracts.replies import AwaitedValue, ReplyState, ReplyView
 from flowfabric.core.records import Execution, Notes, Reply, key_for
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def open_request(work: Work, execution: Execution, signal_id: str) -> None:

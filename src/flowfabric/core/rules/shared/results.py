@@ -1,16 +1,10 @@
 """Storing a handler's result and its lock's new state, in the commit that ends the execution."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.records import Execution, ExecutionResult, PendingResult
 from flowfabric.core.rules.shared.locks import write_state
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CompleteExecutionArgs
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def store_result(work: Work, execution: Execution, returned: CompleteExecutionArgs | PendingResult) -> None:

@@ -3,12 +3,11 @@
 The attempt continues, and with it the stream and the log. ``core.rules.rounds`` deletes the old records.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, PendingRestart, PendingResult, Round
@@ -22,10 +21,7 @@ from flowfabric.core.rules.shared.transitions import (
     publish,
     reset_lost_leases,
 )
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.executions import CompleteExecutionArgs
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RESTARTED: Final = "restarted"
 """The name of a restart's event, and the reason for which it releases the lease and closes waitpoints."""

@@ -4,17 +4,10 @@ A run that is cancelled or times out ends before its handler does. It counts as 
 reports the handler's stop, or has been silent for a lease's duration; see ``leases.stopped``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from flowfabric.core.records import Execution, RunQueue
+from flowfabric.core.records import Execution, RunQueue, Schedule
+from flowfabric.core.records.locks import StoppingHandler
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Schedule
-    from flowfabric.core.records.locks import StoppingHandler
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def is_running(work: Work, run: Execution) -> bool:

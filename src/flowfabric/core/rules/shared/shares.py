@@ -12,9 +12,8 @@ Invariants:
 - A rule that lowers a limit or resets a counter gathers first.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from collections.abc import Iterable
+from typing import Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -25,16 +24,12 @@ from flowfabric.core.records import (
     EscrowShare,
     ExecutionCost,
     QuotaPolicy,
+    Record,
     Sharing,
     share_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.records import Record
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 Owner: TypeAlias = BudgetUsage | QuotaPolicy | ChildGroup | ExecutionCost
 AnyOwner = TypeVar("AnyOwner", bound=Owner)

@@ -4,9 +4,7 @@ Each transition leaves the record in a valid state and publishes the correspondi
 derived from the record, so transitions never update an index.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -62,9 +60,7 @@ from flowfabric.core.rules.shared.scheduled_runs import (
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 ENDED: dict[TerminalOutcome, tuple[AttemptLifecycle, str]] = {
     TerminalOutcome.SUCCESS: (AttemptLifecycle.ENDED_SUCCESS, "attempt_success"),

@@ -8,10 +8,9 @@ Invariants:
 - The terms are fixed by the first request, so a later deployment cannot change an open approval.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -58,11 +57,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
     valid_token,
 )
 from flowfabric.util.json_text import exact_text, parse_exact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def _request_keys(args: RequestApprovalArgs) -> tuple[Key, ...]:

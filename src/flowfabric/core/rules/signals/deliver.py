@@ -11,10 +11,8 @@ Invariants:
 - A duplicate signal returns the id of the original, even after the wait has ended.
 """
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -107,9 +105,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.tokens import check_token, is_personal, token_of
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 APPROVAL_CATEGORY: Final = "approval"
 APPROVAL_SOURCE: Final = "operator"

@@ -1,8 +1,6 @@
 """Answering an open question by name, and revoking a person's right to answer an approval."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -11,6 +9,7 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import AnswerQuestionArgs, AnswerRevoked, RevokeAnswerArgs
 from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
 from flowfabric.core.questions import is_for_anybody, without_votes
+from flowfabric.core.records import Execution, Question, Waitpoint
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.fencing import not_active
 from flowfabric.core.rules.shared.operator_log import log_action
@@ -24,10 +23,7 @@ from flowfabric.core.rules.signals.deliver import (
 )
 from flowfabric.core.rules.suspensions.waitpoints import find_question
 from flowfabric.core.state import is_terminal
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, Question, Waitpoint
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 ANSWER_SOURCE: Final = "person"
 REVOKED_MAX: Final = 256

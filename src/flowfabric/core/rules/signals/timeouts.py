@@ -1,8 +1,6 @@
 """Suspension timeouts: applying the configured ``TimeoutBehavior`` when a suspension's deadline passes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.contracts.signals import SignalEffect
@@ -22,9 +20,7 @@ from flowfabric.core.rules.shared.transitions import end_execution, mark_transit
 from flowfabric.core.rules.signals.deliver import Incoming, minted_signal_id, next_sequence, record_signal
 from flowfabric.core.rules.suspensions.resume import TIMED_OUT, abandon_suspension, current_suspension, resume
 from flowfabric.core.rules.suspensions.waitpoints import find_waitpoint
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 TIMEOUT_SIGNAL: Final = "timeout"
 TIMEOUT_SOURCE: Final = "system_timeout"

@@ -4,24 +4,17 @@ An invalid payload is rejected when it is sent or, if the signal was already acc
 never fails the execution: the wait continues, and the sender can send a corrected signal.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.replies import REQUEST_CATEGORY, ReplyState, ReplyView
 from flowfabric.core.events import Family
 from flowfabric.core.payloads.payload_schemas import payload_misfit
-from flowfabric.core.records import Dedup, Signal
+from flowfabric.core.records import BufferedSignal, Dedup, Execution, Signal, Waitpoint
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.rules.shared.replies import answer_request
 from flowfabric.core.rules.shared.transitions import publish
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import BufferedSignal, Execution, Waitpoint
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 
 def require_valid_payload(

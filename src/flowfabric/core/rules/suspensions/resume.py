@@ -7,9 +7,7 @@ Invariants:
 - A waitpoint outlives its suspension only if the resume policy keeps it open; it then becomes pending again.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.conditions import OperatorOnly, ResumeCondition, TimeoutOnly
@@ -38,9 +36,7 @@ from flowfabric.core.rules.shared.mailbox import arrival_of, buffered_signal, mo
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import close_waitpoints, make_runnable, publish, time_blocker
 from flowfabric.core.state import public_state
-
-if TYPE_CHECKING:
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 RESUMED: Final = "resumed"
 """The close reason of a suspension that was ended by a signal or by an operator."""

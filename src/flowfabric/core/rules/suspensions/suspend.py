@@ -3,10 +3,9 @@
 Signals that arrived before the suspension count too, and are evaluated in the same way as later signals.
 """
 
-from __future__ import annotations
-
 import heapq
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -81,11 +80,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
     store_wait_request,
     valid_token,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 BLOCKING_REASON_OF: Final[dict[str, BlockingReason]] = {
     SuspensionReasonCode.WAITING_FOR_SIGNAL: BlockingReason.WAITING_FOR_SIGNAL,

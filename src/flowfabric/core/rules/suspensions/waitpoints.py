@@ -9,10 +9,9 @@ Invariants:
   because links with those tokens have already been sent to people.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -57,11 +56,7 @@ from flowfabric.core.rules.shared.mailbox_pages import signals_in
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import close_waitpoints
 from flowfabric.core.tokens import find_key, sign_waitpoint, token_of, verifies
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.core.work import Work
+lazy from flowfabric.core.work import Work
 
 OPEN_WAITPOINTS_MAX: Final = 256
 """The maximum number of pending or active waitpoints per execution."""

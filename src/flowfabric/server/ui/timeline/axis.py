@@ -3,18 +3,14 @@
 A break is drawn wider than any bar that is not cut, so a longer call never looks shorter than another.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.core.instants import shown_duration
 from flowfabric.server.ui.timeline.spans import Activity, Span
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 BREAKS_MAX: Final = 6
 BREAK_MS_MIN: Final = 100

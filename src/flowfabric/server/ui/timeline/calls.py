@@ -3,14 +3,13 @@
 A long journal is therefore arranged and folded before any of its entries is loaded.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -18,9 +17,6 @@ from msgspec.structs import replace
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role, attachment_role, owner_of, parts_of
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 UNFOLDED_MAX: Final = 24
 """The number of sibling rows above which repeated calls are folded."""

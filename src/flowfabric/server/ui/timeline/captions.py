@@ -1,9 +1,6 @@
 """The words of a row: what kind of call it is, its name, and its outcome or what it waits for."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -16,19 +13,15 @@ from flowfabric.core.instants import relative_words
 from flowfabric.core.journal.roles import Role, role_of, step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.question_texts import current_text
-from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
+from flowfabric.core.records import ChildGroup, Execution, FailedSpan, JournalRecord, Waitpoint, child_number
 from flowfabric.core.state import is_paused
 from flowfabric.server.ui.formats import amounts, look
 from flowfabric.server.ui.held_back import shown_state
-from flowfabric.server.ui.timeline.calls import ROLLBACK
+from flowfabric.server.ui.timeline.calls import ROLLBACK, Item, Node
 from flowfabric.server.ui.timeline.entries import value_of
 from flowfabric.server.ui.timeline.spans import FAILED_OUTCOMES, Activity, is_awaited, item_spans
 from flowfabric.server.ui.timeline.waits import CAUSES, Wait, read_wait
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import ChildGroup, Execution
-    from flowfabric.server.ui.timeline.calls import Item, Node
-    from flowfabric.server.ui.timeline.story import Story
+lazy from flowfabric.server.ui.timeline.story import Story
 
 
 class Caption(msgspec.Struct, kw_only=True):

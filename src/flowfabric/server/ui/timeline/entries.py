@@ -1,18 +1,12 @@
 """Reading the values of journal entries. A worker in another language may have recorded any bytes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE
+from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, JournalKey
 from flowfabric.core.records import JournalRecord
-
-if TYPE_CHECKING:
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.server.ui.timeline.calls import Item
+lazy from flowfabric.server.ui.timeline.calls import Item
 
 
 class Asked(msgspec.Struct):

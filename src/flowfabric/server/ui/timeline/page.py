@@ -1,26 +1,21 @@
 """The timeline as a part of an execution's page: the parameters in its address, and its template context."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.contracts.reads import ListExecutionsResult
 from flowfabric.core.instants import shown_duration
 from flowfabric.engine.operations.lists import require_execution
 from flowfabric.server.problems import refused
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Context
 from flowfabric.server.ui.timeline.axis import Axis
 from flowfabric.server.ui.timeline.captions import Caption
 from flowfabric.server.ui.timeline.rows import MEMBERS_SHOWN, Row, RowBuilder, View, flattened
 from flowfabric.server.ui.timeline.selection import read_selection
 from flowfabric.server.ui.timeline.story import Story
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from flowfabric.contracts.reads import ListExecutionsResult
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.routing import Context
 
 QUERY: Final = ("row", "open", "closed", "from", "to")
 TOGGLED_MAX: Final = 12

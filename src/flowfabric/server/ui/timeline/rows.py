@@ -1,16 +1,16 @@
 """The rows of a timeline: the tree of calls, as far as it is unfolded, in the order of their starts."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 import msgspec
 
 from flowfabric.contracts.explaining import ExplainExecutionArgs, WaitingReason
 from flowfabric.core.journal.roles import role_of
-from flowfabric.core.records import Execution, JournalRecord
+from flowfabric.core.records import ChildGroup, Execution, JournalRecord
 from flowfabric.server.ui.formats import look, number
 from flowfabric.server.ui.held_back import HELD_BACK, shown_state
+from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.timeline.calls import (
     ROLLBACK,
     Item,
@@ -33,12 +33,6 @@ from flowfabric.server.ui.timeline.spans import (
 )
 from flowfabric.server.ui.timeline.story import Story
 from flowfabric.server.ui.timeline.waits import is_wait_item
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from flowfabric.core.records import ChildGroup
-    from flowfabric.server.ui.request import PageRequest
 
 MEMBERS_SHOWN: Final = 50
 """The number of rows on one page of an unfolded fold, or of a group of children."""

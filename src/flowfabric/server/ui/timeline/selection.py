@@ -1,8 +1,6 @@
 """The details of the selected row: its result or error, its tries, its logs and its cost."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -15,16 +13,14 @@ from flowfabric.core.journal.roles import Role, call_digest, role_of
 from flowfabric.core.records import Execution, JournalRecord, Signal
 from flowfabric.core.rules.budgets.costs import STEPS_MAX
 from flowfabric.engine.operations.lists import load_all
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.timeline.calls import Node
 from flowfabric.server.ui.timeline.captions import cost_of, error_of
 from flowfabric.server.ui.timeline.entries import value_of
 from flowfabric.server.ui.timeline.spans import Activity, has_failed, item_spans
 from flowfabric.server.ui.timeline.waits import CAUSES, Wait, read_wait
-
-if TYPE_CHECKING:
-    from flowfabric.server.ui.request import PageRequest
-    from flowfabric.server.ui.timeline.calls import Node
-    from flowfabric.server.ui.timeline.rows import Row
-    from flowfabric.server.ui.timeline.story import Story
+lazy from flowfabric.server.ui.timeline.rows import Row
+lazy from flowfabric.server.ui.timeline.story import Story
 
 TRIES_SHOWN: Final = 50
 ANSWERS_SHOWN: Final = 200

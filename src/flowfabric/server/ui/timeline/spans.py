@@ -1,22 +1,16 @@
 """The periods of work and waiting that a timeline draws."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from enum import StrEnum
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.contracts.states import AttemptLifecycle, TerminalOutcome
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.journal.roles import RUN_FACTS, Role, role_of
-from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.core.records import Attempt, ChildGroup, Execution
-    from flowfabric.server.ui.timeline.calls import Item
-    from flowfabric.server.ui.timeline.story import Story
+from flowfabric.core.records import Attempt, ChildGroup, Execution, FailedSpan, JournalRecord, Waitpoint
+lazy from flowfabric.server.ui.timeline.calls import Item
+lazy from flowfabric.server.ui.timeline.story import Story
 
 BOOKKEEPING: Final = RUN_FACTS | {
     Role.CHILD_END,

@@ -3,12 +3,11 @@
 The journal's index is read in full, up to a bound. Of a long journal's entries, only samples are loaded.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import WaitpointState
@@ -19,6 +18,7 @@ from flowfabric.core.journal.roles import (
     DRIFT_NAME,
     ORDER_PREFIX,
     WAIT_ORDINAL_STRIDE,
+    JournalKey,
     Role,
     is_digest,
     is_order_name,
@@ -26,6 +26,7 @@ from flowfabric.core.journal.roles import (
 )
 from flowfabric.core.questions import is_approval
 from flowfabric.core.records import (
+    Attempt,
     ChildGroup,
     Execution,
     ExecutionCost,
@@ -35,16 +36,9 @@ from flowfabric.core.records import (
 )
 from flowfabric.engine.operations.lists import load_all, load_executions, members
 from flowfabric.engine.shares import add_shares
-from flowfabric.server.ui.timeline.calls import Item
+from flowfabric.server.ui.timeline.calls import Item, Node
 from flowfabric.server.ui.timeline.entries import Asked, first_key, read_asked
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.core.records import Attempt
-    from flowfabric.engine.engine import Engine
-    from flowfabric.server.ui.timeline.calls import Node
+lazy from flowfabric.engine.engine import Engine
 
 KEYS_MAX: Final = 20_000
 """The number of the latest journal entries that a timeline covers. A time range reaches earlier ones."""

@@ -3,28 +3,22 @@
 The journal has the questions and the answers that ended the wait. An approval's waitpoint adds the others.
 """
 
-from __future__ import annotations
-
 import zlib
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from flowfabric.core.journal.roles import Role, role_of, step_title
+from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.core.journal.roles import JournalKey, Role, role_of, step_title
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.question_texts import edited_text
 from flowfabric.core.questions import is_same_json
 from flowfabric.core.records import JournalRecord, Waitpoint
 from flowfabric.core.rules.journal import journal_entry
-from flowfabric.server.ui.timeline.entries import first_key, member_of, value_of
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.signals import ResumeSignal
-    from flowfabric.core.journal.roles import JournalKey
-    from flowfabric.server.ui.timeline.calls import Item, Node
-    from flowfabric.server.ui.timeline.entries import Asked
-    from flowfabric.server.ui.timeline.story import Story
+from flowfabric.server.ui.timeline.entries import Asked, first_key, member_of, value_of
+lazy from flowfabric.server.ui.timeline.calls import Item, Node
+lazy from flowfabric.server.ui.timeline.story import Story
 
 CAUSES: Final = {
     "replaced": ("replaced", "the same person answered again"),

@@ -1,19 +1,15 @@
 """Telling the plain arguments of a call from those that its fingerprint does not cover."""
 
-from __future__ import annotations
-
 import functools
+from collections.abc import Sequence
 from contextlib import suppress
 from types import FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric.task.matching.fingerprints import path_as_text, plain_form, purpose_of
 from flowfabric.util.classes import is_a
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def hidden_objects(function: functools.partial[Any]) -> list[Any]:

@@ -1,15 +1,10 @@
 """The digest of a compensation as the releases of format 4 have stored it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 from flowfabric.task.matching.bound_values import Writer
-
-if TYPE_CHECKING:
-    from functools import partial
-
-    from flowfabric.task.matching.sources import Sources
+from flowfabric.task.matching.sources import Sources
 
 
 def format_4_digest(call: partial[Any], sources: Sources) -> bytes:

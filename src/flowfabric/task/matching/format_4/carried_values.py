@@ -4,20 +4,19 @@ A retry compares them before it takes a failed attempt's record; see ``failed_cl
 although the call is the same, so a difference holds the execution back, and never makes a call run again.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections import deque
 from contextlib import suppress
 from itertools import islice, repeat, takewhile
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric.codec.json_form import fields_of
 from flowfabric.task.matching.fingerprints import digest_of, value_digest
+from flowfabric.task.matching.sources import Sources
 from flowfabric.task.matching.user_values import (
     SCALARS,
     attributes_of,
@@ -26,9 +25,6 @@ from flowfabric.task.matching.user_values import (
     follow,
 )
 from flowfabric.util.classes import is_a
-
-if TYPE_CHECKING:
-    from flowfabric.task.matching.sources import Sources
 
 _COLLECTIONS: Final = (list, tuple, dict, set, frozenset, deque)
 _WRITES: Final = frozenset({"append", "appendleft", "extend", "add", "update", "discard", "remove", "clear"})

@@ -20,28 +20,22 @@ A branch that a reaction has started has used up a number too, so such numbers d
 name. The same rules apply to the tries of a step.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, split
 from flowfabric.task.journal.checks import Repetition
-from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.matching.fingerprints import value_digest
 from flowfabric.task.matching.format_4.carried_values import Carried
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from flowfabric.task.journal.entries import Entries
 
 VALUES_MAX: Final = 16
 """The number of arguments up to which two calls are compared argument by argument."""

@@ -5,25 +5,20 @@ failure which the retry makes again, as after ``gather(return_exceptions=True)``
 function that has failed are the next items of a loop. They are not marked, and so keep their positions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from flowfabric.core.journal.roles import JournalKey, split
+from flowfabric.reruns.branches import Branch
+from flowfabric.task.journal.failures import Failure
 from flowfabric.task.matching.call_sites import calling_frames
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.failed_cleanups import CleanupCall, Place
 from flowfabric.task.matching.leftovers.marking import context_ids, informed_branch
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.task.journal.failures import Failure
 
 _NOT_HANDLER: Final = ("flowfabric.", "asyncio.", "concurrent.", "threading", "queue")
 

@@ -1,19 +1,21 @@
 """Describing the calls that follow a failure, and marking them when the attempt ends."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.journal import FORMAT_4, JournalEntry
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import Try, step_path
 from flowfabric.reruns.calls import next_tick
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.failures import Failure
+from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.matching.call_sites import reacting_path
 from flowfabric.task.matching.fingerprints import (
     digest_of,
@@ -25,15 +27,7 @@ from flowfabric.task.matching.format_4.arguments import has_plain_arguments, hid
 from flowfabric.task.matching.format_4.carried_values import Carried, carried_by
 from flowfabric.task.matching.format_4.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups
 from flowfabric.task.matching.format_4.reactions import MadeCall, call_site, reactions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.journal.gate_log import GateLog
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.sources import Sources
+from flowfabric.task.matching.sources import Sources
 
 
 class Format4Retries:

@@ -6,22 +6,17 @@
 - If calls look alike and the retry needs more of them, or needs one earlier, the execution is held back.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey, Role, shown_parts
 from flowfabric.task.journal.checks import Repetition
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.matching.call_values import ATTRIBUTE, CLOSURE, differences, plain_digest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.leftovers.index import Alike, LineIndex
-    from flowfabric.task.matching.leftovers.log import Leftover, LeftoverLog, Line
+from flowfabric.task.matching.leftovers.index import Alike, LineIndex
+from flowfabric.task.matching.leftovers.log import Leftover, LeftoverLog, Line
 
 _ALIKE: Final = Rule.ARGUMENTS.cited(
     "its calls look alike", "Give each call a plain argument that names its item, or a name of its own"

@@ -1,16 +1,12 @@
 """The index through which a call finds the leftovers that look like it, in a time that does not grow."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Iterable, Iterator
+from typing import TypeAlias
 
 from flowfabric.core.journal.roles import JournalKey, enclosing_paths, split
 from flowfabric.task.matching.call_values import AFFIX, ATTRIBUTE, Values, differences, plain_digest
 from flowfabric.task.matching.leftovers.log import Leftover, LeftoverLog, Line, unnumbered
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _Selection: TypeAlias = frozenset[tuple[int, int]]
 _Scope: TypeAlias = tuple[str | None, str]

@@ -5,27 +5,22 @@ follows. The retry appends the result of its rehearsal, and a ``Choice`` for eac
 before its next new call begins. So re-runs and forks of the retry choose the same, whatever their values are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re
 from collections import Counter, defaultdict, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
+from flowfabric.contracts.journal import ChangedCall, JournalEntry
 from flowfabric.core.journal.roles import LEFTOVERS_NAME, JournalKey, Role, split
 from flowfabric.reruns.sync.threads import uninterrupted
+from flowfabric.task.journal.entries import Entries
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.call_values import Values
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from flowfabric.contracts.journal import ChangedCall, JournalEntry
-    from flowfabric.task.journal.entries import Entries
 
 ENTRY_BYTES: Final = 200_000
 """The size from which further records go into the next journal entry."""

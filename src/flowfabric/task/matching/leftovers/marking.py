@@ -1,22 +1,17 @@
 """Finding a failed attempt's leftovers among its calls, and the item of a loop to which each belongs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from flowfabric.core.journal.roles import JournalKey, split
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from flowfabric.reruns.branches import Branch
-    from flowfabric.task.journal.checks import Ending
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.matching.leftovers.log import Leftover
+lazy from flowfabric.reruns.branches import Branch
+lazy from flowfabric.task.journal.checks import Ending
+lazy from flowfabric.task.journal.failures import Failure
+lazy from flowfabric.task.matching.leftovers.log import Leftover
 
 
 class MadeCall(NamedTuple):

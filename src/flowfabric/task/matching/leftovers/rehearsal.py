@@ -14,10 +14,10 @@ reused only if their values equal those of the failed attempt or of its rehearsa
 them.
 """
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-from typing import TYPE_CHECKING
-
+from flowfabric.contracts.journal import JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.matching.call_values import ATTRIBUTE, WHOLE, differences, plain_digest
 from flowfabric.task.matching.leftovers.log import (
@@ -27,12 +27,6 @@ from flowfabric.task.matching.leftovers.log import (
     LeftoverLog,
     Measurement,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.contracts.leases import ClaimedWork
 
 
 class Rehearsal:

@@ -1,22 +1,25 @@
 """The matcher's part for retries: it describes the calls that follow a failure, and gives them their keys."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.journal import ChangedCall
+from flowfabric.contracts.journal import ChangedCall, JournalEntry
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey, Role, split
 from flowfabric.reruns.calls import next_tick
+from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.cleanup_warnings import PRECEDED_RETRY, warn_of_cleanup
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.failures import Failure
+from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.journal import Journal
 from flowfabric.task.matching.call_sites import reacting_path, site_of
 from flowfabric.task.matching.call_values import UNKNOWN, LargeValues, Opaque, differences, values_of_call
 from flowfabric.task.matching.fingerprints import (
@@ -26,7 +29,7 @@ from flowfabric.task.matching.fingerprints import (
     purpose_of,
 )
 from flowfabric.task.matching.leftovers.choices import Chooser, Match
-from flowfabric.task.matching.leftovers.index import LeftoverIndex
+from flowfabric.task.matching.leftovers.index import LeftoverIndex, LineIndex
 from flowfabric.task.matching.leftovers.log import (
     Choice,
     FailedAttempt,
@@ -36,21 +39,11 @@ from flowfabric.task.matching.leftovers.log import (
     Rehearsed,
 )
 from flowfabric.task.matching.leftovers.marking import MadeCall, leftovers_among
+from flowfabric.task.matching.sources import Sources
 from flowfabric.task.stored_errors.placeholders import inspecting
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.reruns.ordering.gate import Gate
-    from flowfabric.task.journal.failures import Failure
-    from flowfabric.task.journal.gate_log import GateLog
-    from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.leftovers.index import LineIndex
-    from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
-    from flowfabric.task.matching.sources import Sources
+lazy from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 
 EVENTS_MAX: Final = 100
 """The number of changed calls that one line of a run publishes."""
