@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import suppress
 from itertools import pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -27,7 +27,6 @@ from flowfabric.core.invariants import ExecutionRecords, Finding, FlowRecords, V
 from flowfabric.core.records import (
     RECORD_TYPES,
     Admission,
-    AnyRecord,
     Budget,
     BudgetLedger,
     BudgetUsage,
@@ -70,15 +69,13 @@ from flowfabric.core.rules.budgets.costs import tree_room
 from flowfabric.core.rules.budgets.manage import quiet_room
 from flowfabric.core.rules.quotas.manage import free_slots
 from flowfabric.core.rules.shared.mailbox import MAILBOX
-from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, AnyOwner, with_shares
+from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, Owner, with_shares
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.stores import scan
 from flowfabric.stores.base import Store
 from flowfabric.stores.log import PackedLog
 lazy from flowfabric.engine.interface import AnyEngine
-
-T = TypeVar("T")
 
 PAGE: Final = 200
 LARGE_PAGE: Final = 50
@@ -216,7 +213,7 @@ class _Auditor:
         suspects = [row for row in rows if row not in derived and row[0] != TURNS]
         await self._audit_each(suspects, self._audit_row)
 
-    async def _audit_each(
+    async def _audit_each[T](
         self, items: list[T], check: Callable[[T], Coroutine[Any, Any, list[Violation]]]
     ) -> None:
         for start in range(0, len(items), LARGE_PAGE):
@@ -238,17 +235,19 @@ class _Auditor:
                     records |= await self._load([key])
         return {key: records[key] for key in wanted if records.get(key)}
 
-    async def _by_id(self, kind: type[AnyRecord], ids: Iterable[str]) -> dict[str, AnyRecord]:
+    async def _by_id[AnyRecord: Record](
+        self, kind: type[AnyRecord], ids: Iterable[str]
+    ) -> dict[str, AnyRecord]:
         records = await self._load(key_for(kind, identity) for identity in ids)
         return {key.partition("/")[2]: record for key, record in records.items()}
 
-    async def _find(self, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
+    async def _find[AnyRecord: Record](self, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
         return (await self._by_id(kind, [identity])).get(identity)
 
     async def _keys_of(self, kind: type[Record], owner: str) -> list[Key]:
         return [key async for keys in scan.key_pages(self.store, key_for(kind, f"{owner}/")) for key in keys]
 
-    async def _all(self, kind: type[AnyRecord], owner: str) -> tuple[AnyRecord, ...]:
+    async def _all[AnyRecord: Record](self, kind: type[AnyRecord], owner: str) -> tuple[AnyRecord, ...]:
         return tuple((await self._load(await self._keys_of(kind, owner))).values())
 
     # These methods check a single record, and repeat the check if the record changes in the meantime.
@@ -357,7 +356,7 @@ class _Auditor:
             return ()
         return checks.check_share(records[share.key], getattr(records.get(share.owner), "sharing", None))
 
-    async def _total(self, record: AnyOwner) -> AnyOwner | None:
+    async def _total[AnyOwner: Owner](self, record: AnyOwner) -> AnyOwner | None:
         """Return a record with its shares added, from one snapshot. Corrupt shares are left out."""
         if record.sharing is None:
             return record
@@ -489,7 +488,7 @@ class _Auditor:
         ]
 
 
-async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
+async def _pages[T](items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
     page: list[T] = []
     async for item in items:
         page.append(item)

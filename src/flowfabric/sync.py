@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import datetime, timedelta
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Self, Unpack, overload
 from uuid import UUID
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
@@ -32,7 +32,6 @@ from flowfabric.client.sync.engine import Engine, Feed
 from flowfabric.client.sync.portal import NOT_STARTED, Each, blocking, blocking_twin
 from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.client.sync.schedules import Schedule
-from flowfabric.client.transactions import PlainConnection, SyncTransaction
 from flowfabric.contracts.events import AnyEvent, Family
 from flowfabric.errors import FlowFabricError, UnusableConnection
 from flowfabric.frameworks.django import create_task_backends
@@ -42,13 +41,12 @@ from flowfabric.util.stop_signals import StopSignals
 from flowfabric.worker import Worker
 from flowfabric.worker.shutdown import SIGNALS
 lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
+lazy from flowfabric.client.transactions import PlainConnection, SyncTransaction
 lazy from flowfabric.engine.operations.events import Feed as AsyncFeed
 lazy from flowfabric.engine.operations.events import FeedOptions
 
 __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Runs", "Schedule"]
 
-R = TypeVar("R")
-In = TypeVar("In")
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -109,7 +107,7 @@ class FlowFabric(HandlerRegistry):
         ) -> Schedule: ...
 
         @overload
-        def create_schedule(
+        def create_schedule[In](
             self,
             name: str,
             when: Cron | Every,
@@ -119,7 +117,7 @@ class FlowFabric(HandlerRegistry):
         ) -> Schedule: ...
 
         @overload
-        def create_schedule(
+        def create_schedule[In](
             self,
             name: str,
             when: Cron | Every,
@@ -178,7 +176,7 @@ class FlowFabric(HandlerRegistry):
         """
         self._loop.start(scanners=scanners)
 
-    def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
+    def on_start[R](self, function: Callable[[], R]) -> Callable[[], R]:
         """Register a function to run whenever the app opens its store.
 
         See ``flowfabric.FlowFabric``.
@@ -201,22 +199,22 @@ class FlowFabric(HandlerRegistry):
         self.stop()
 
     @overload
-    def submit(
+    def submit[R](
         self, handler: NeedsNoInput[R], input: None = None, **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
-    def submit(
+    def submit[In, R](
         self, handler: TakesTaskAndInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
-    def submit(
+    def submit[In, R](
         self, handler: TakesInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
-    def submit(
+    def submit[R](
         self, handler: Handler[..., R], input: Arguments, **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
@@ -239,17 +237,17 @@ class FlowFabric(HandlerRegistry):
         return Run(self._portal, run)
 
     @overload
-    def submit_many(
+    def submit_many[In, R](
         self, handler: TakesTaskAndInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
     @overload
-    def submit_many(
+    def submit_many[In, R](
         self, handler: TakesInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
     @overload
-    def submit_many(
+    def submit_many[R](
         self, handler: Handler[..., R], inputs: Sequence[Arguments | None], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
@@ -302,7 +300,7 @@ class FlowFabric(HandlerRegistry):
         return transaction
 
     @overload
-    def run(
+    def run[R](
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: type[R]
     ) -> Run[R]: ...
 
@@ -322,7 +320,7 @@ class FlowFabric(HandlerRegistry):
         )
 
     @overload
-    def state(self, lock: str, state_type: type[R]) -> R | None: ...
+    def state[R](self, lock: str, state_type: type[R]) -> R | None: ...
 
     @overload
     def state(self, lock: str, state_type: Any = Any) -> Any: ...

@@ -25,7 +25,6 @@ from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.events import Event, Family
 from flowfabric.core.indexes import PRIMARY, IndexRow, index_rows
 from flowfabric.core.records import (
-    AnyRecord,
     Attempt,
     Execution,
     Key,
@@ -205,13 +204,13 @@ class Rulebook:
 
     # What a test looks at
 
-    def get(self, record_type: type[AnyRecord], identity: str) -> AnyRecord:
+    def get[R](self, record_type: type[R], identity: str) -> R:
         """The record, which must exist."""
         record = self.find(record_type, identity)
         assert record is not None
         return record
 
-    def find(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
+    def find[R](self, record_type: type[R], identity: str) -> R | None:
         """The record, or None."""
         record = self._load(key_for(record_type, identity))
         assert record is None or isinstance(record, record_type)

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import asynccontextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 lazy import uvloop
@@ -29,10 +29,8 @@ lazy from flowfabric.stores.passwords import PasswordFunction
 
 log = logging.getLogger("flowfabric.cli")
 
-T = TypeVar("T")
 
-
-def run(work: Coroutine[Any, Any, T], *, runs_handlers: bool = False) -> T:
+def run[T](work: Coroutine[Any, Any, T], *, runs_handlers: bool = False) -> T:
     """Run a subcommand's coroutine on a new event loop, using uvloop if it is installed.
 
     ``FF_EVENT_LOOP`` chooses another for handlers. Windows's selector loop would not do for ``dev`` itself,
@@ -117,19 +115,19 @@ def note_new_store(file: str | None) -> None:
         print_note(printable(f"created a new SQLite store at {Path(file).absolute()}"))
 
 
-async def execute(arguments: Namespace, command: Command[T], **options: Any) -> T:
+async def execute[T](arguments: Namespace, command: Command[T], **options: Any) -> T:
     """Open an engine, execute a single command and return its result. ``options`` go to ``open_engine``."""
     async with open_engine(arguments, **options) as engine:
         return await engine.execute(command)
 
 
-async def read_with_time(arguments: Namespace, command: Command[T]) -> tuple[T, int]:
+async def read_with_time[T](arguments: Namespace, command: Command[T]) -> tuple[T, int]:
     """Execute a query, and return its result with the store's current time, for displaying ages."""
     async with open_engine(arguments) as engine:
         return await engine.execute(command), await engine.now()
 
 
-async def pages(engine: AnyEngine, command: Command[T], field: str = "cursor") -> AsyncGenerator[T]:
+async def pages[T](engine: AnyEngine, command: Command[T], field: str = "cursor") -> AsyncGenerator[T]:
     """Yield every page of a paginated query.
 
     ``field`` names the command's cursor field. Each page's ``next_<field>`` attribute is the cursor for the

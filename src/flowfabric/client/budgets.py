@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from datetime import timedelta
 from enum import StrEnum
-from typing import TypeAlias, TypeVar, cast
+from typing import TypeAlias, cast
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Sender, send
@@ -40,7 +40,6 @@ lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.engine.layers import EntryPoint
 
 Amounts: TypeAlias = Mapping[str, int]
-W = TypeVar("W", bound=StrEnum)
 
 
 class Budget:
@@ -205,7 +204,7 @@ def limits_change(budget_id: str, hard: Amounts, soft: Amounts, reason: str) -> 
     )
 
 
-def _parse_choice(choices: type[W], field: str, word: str) -> W:
+def _parse_choice[W: StrEnum](choices: type[W], field: str, word: str) -> W:
     if word not in tuple(choices):
         raise errors.InvalidInput(field=field, value=repr(word), rule=f"one of {', '.join(choices)}")
     return choices(word)

@@ -8,7 +8,7 @@ not started the app uses another loop's engine, which forwards the calls to its 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 from flowfabric.contracts.base import Command
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
@@ -16,8 +16,6 @@ from flowfabric.errors import Unavailable
 lazy from flowfabric.engine.duties import DutyRunner
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.engine.layers import BatchOptions, CallOptions
-
-R = TypeVar("R")
 
 FORKED_MEMORY_STORE: Final = (
     "The store is in the memory of the process that this one was forked from. Start FlowFabric after the "
@@ -199,7 +197,7 @@ class Engines:
         others = [state for state in list(self._started.values()) if state.owner.loop is not loop]
         return [state for state in others if state.engine is not None]
 
-    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
+    async def execute[R](self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Execute one command on the current engine."""
         return await self.now().execute(command, **options)
 

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, Generic, Never, TypeVar, Unpack, cast, overload
+from typing import Any, Final, Never, Unpack, cast, overload
 
 import msgspec
 
@@ -76,9 +76,6 @@ from flowfabric.util.arguments import refusal, require, require_one_input
 lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
 lazy from flowfabric.engine.interface import AnyEngine, Clock
 
-R = TypeVar("R")
-In = TypeVar("In")
-
 ENDED: Final = frozenset({"completed", "failed", "cancelled"})
 """The terminal states of a flow."""
 
@@ -88,7 +85,7 @@ FAILURES_SHOWN: Final = 3
 """The maximum number of failed members to name in an error message."""
 
 
-class Member(Generic[R]):
+class Member[R]:
     """One run in a flow that is being built, as returned by ``Flow.add``.
 
     Attributes:
@@ -226,7 +223,7 @@ class Flow:
         """How many default member names have been generated for each kind."""
 
     @overload
-    def add(
+    def add[R](
         self,
         handler: NeedsNoInput[R],
         input: None = None,
@@ -237,7 +234,7 @@ class Flow:
     ) -> Member[R]: ...
 
     @overload
-    def add(
+    def add[In, R](
         self,
         handler: TakesTaskAndInput[In, R],
         input: Input[In],
@@ -248,7 +245,7 @@ class Flow:
     ) -> Member[R]: ...
 
     @overload
-    def add(
+    def add[In, R](
         self,
         handler: TakesInput[In, R],
         input: Input[In],
@@ -259,7 +256,7 @@ class Flow:
     ) -> Member[R]: ...
 
     @overload
-    def add(
+    def add[R](
         self,
         handler: Handler[..., R],
         input: Arguments,
@@ -552,7 +549,7 @@ class FlowRun:
         return Sender(self._engine, self._namespace)
 
     @overload
-    def member(self, member: Member[R]) -> Run[R]: ...
+    def member[R](self, member: Member[R]) -> Run[R]: ...
 
     @overload
     def member(self, member: str) -> Run[Any]: ...

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from flowfabric.client.uncommitted import explained, uncommitted
 from flowfabric.contracts.base import Command
@@ -19,8 +19,6 @@ from flowfabric.reruns.calls import current_call
 from flowfabric.util.arguments import seconds
 lazy from flowfabric.contracts.replies import AwaitedValue
 lazy from flowfabric.engine.interface import AnyEngine
-
-T = TypeVar("T")
 
 CallName: TypeAlias = tuple[str, ...]
 """The name under which a call is journalled: the method, such as ``run.signal``, and the call's target.
@@ -38,12 +36,12 @@ class Sender:
         self.engine = engine
         self.namespace = namespace
 
-    def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
+    def execute[T](self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
         """Execute one command."""
         answer = self.engine().execute(command, namespace=namespace or self.namespace)
         return explained(answer) if uncommitted else answer
 
-    def execute_many(self, commands: Sequence[Command[T]]) -> Awaitable[list[T | Exception]]:
+    def execute_many[T](self, commands: Sequence[Command[T]]) -> Awaitable[list[T | Exception]]:
         """Execute idempotent commands, and return a result or an exception for each."""
         return self.engine().execute_many(commands, namespace=self.namespace)
 
@@ -123,7 +121,7 @@ class RunCalls(Protocol):
     def note_result(self, value: Any, kind: Any) -> None:
         """Take note of another run's decoded result, which the handler is about to receive."""
 
-    async def call(
+    async def call[T](
         self,
         sender: Sender,
         name: CallName,
@@ -133,13 +131,13 @@ class RunCalls(Protocol):
     ) -> T:
         """Make a call once and journal its outcome; see ``journalled``."""
 
-    async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
+    async def send[T](self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Execute a command once and journal its outcome; see ``send``."""
 
     async def wait(self, sender: Sender, name: CallName, awaited: Awaited, timeout_ms: int | None) -> Any:
         """Return the recorded outcome of a run or flow, suspending the handler until there is an outcome."""
 
-    def block(self, make: Callable[[], Awaitable[T]]) -> T:
+    def block[T](self, make: Callable[[], Awaitable[T]]) -> T:
         """Await ``make()`` in the worker's event loop, blocking the calling thread until it finishes."""
 
 
@@ -164,7 +162,7 @@ def timeout_ms_of(timeout: timedelta | float | None) -> int | None:
     return None if timeout_s is None or timeout_s == math.inf else round(max(timeout_s, 0) * 1_000)
 
 
-def journalled(
+def journalled[T](
     sender: Sender,
     name: CallName,
     perform: Callable[[Sender], Awaitable[T]],
@@ -185,7 +183,7 @@ def journalled(
     return perform(sender) if calls is None else calls.call(sender, name, perform, returns, arguments)
 
 
-def send(sender: Sender, name: CallName, command: Command[T]) -> Awaitable[T]:
+def send[T](sender: Sender, name: CallName, command: Command[T]) -> Awaitable[T]:
     """Execute a single command, journalling its outcome in a handler; see ``journalled``."""
     calls = handler_calls()
     return sender.execute(command) if calls is None else calls.send(sender, name, command)

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, Generic, Literal, Protocol, TypeVar, overload
+from typing import Any, Final, Literal, Protocol, overload
 from uuid import UUID
 
 import msgspec
@@ -63,9 +63,6 @@ from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import amounts, refusal, require
 lazy from flowfabric.engine.interface import AnyEngine
 
-R = TypeVar("R")
-T = TypeVar("T")
-
 ENDED: Final = frozenset(
     {
         PublicState.COMPLETED,
@@ -84,7 +81,7 @@ The check is needed because an execution that is cancelled before it starts neve
 """
 
 
-class Run(Generic[T]):
+class Run[T]:
     """A handle to one run.
 
     In a handler that takes a ``Task``, outside steps, every call except ``follow`` and ``stream`` is
@@ -523,7 +520,7 @@ class Run(Generic[T]):
         return await self._signal(name, payload, source_identity, idempotency_key, "")
 
     @overload
-    async def ask(
+    async def ask[R](
         self,
         name: str,
         payload: Any = None,
@@ -686,7 +683,7 @@ class Run(Generic[T]):
         return msgspec.json.decode(notes.document, type=dict[str, Any])
 
     @overload
-    async def wait_for_note(
+    async def wait_for_note[R](
         self, name: str, *, note_type: type[R], timeout: timedelta | float | None = None
     ) -> R: ...
 
@@ -842,7 +839,7 @@ def decoded_result(view: RunView, result_type: Any) -> Any:
 class CommandExecutor(Protocol):
     """The part of the engine's interface that executes commands."""
 
-    def execute(self, command: Command[R], *, namespace: str | None = None) -> Awaitable[R]:
+    def execute[R](self, command: Command[R], *, namespace: str | None = None) -> Awaitable[R]:
         """Execute one command and return its result."""
 
 

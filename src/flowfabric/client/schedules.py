@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Generator
 from datetime import datetime
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -39,8 +39,6 @@ from flowfabric.handlers.set_order import input_digest
 from flowfabric.util.arguments import delay_ms, refusal, require
 lazy from flowfabric.engine.interface import AnyEngine, Clock
 
-R = TypeVar("R")
-
 
 class Omission(msgspec.Struct, frozen=True):
     """A series of consecutive scheduled times that were ``missed`` or ``skipped``, with the reason."""
@@ -52,7 +50,7 @@ class Omission(msgspec.Struct, frozen=True):
     reason: str
 
 
-class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
+class ScheduleView[R](msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a schedule. Its times are in the schedule's time zone."""
 
     name: str
@@ -167,7 +165,7 @@ class Schedule:
         """
         await self._execute(DeleteScheduleArgs(**self._named, reason=reason))
 
-    async def _execute(self, command: Command[R]) -> R:
+    async def _execute[R](self, command: Command[R]) -> R:
         name = "schedule", self.name, type(command).__name__.removesuffix("ScheduleArgs").lower()
         return await send(Sender(self._engine, self._submissions.namespace), name, command)
 
@@ -203,7 +201,7 @@ async def all_schedules(engine: AnyEngine, namespace: str) -> AsyncIterator[Sche
         cursor = page.next_cursor
 
 
-def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
+def view_of[R](info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
     """Convert a stored schedule to a ``ScheduleView``.
 
     ``run_of`` is a function that turns an execution id into the ``Run`` for the view's ``last_run``.

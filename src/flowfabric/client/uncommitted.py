@@ -1,11 +1,9 @@
 """Submissions in a test's transaction, which never commits, so that their runs are never found."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from flowfabric.errors import ExecutionNotFound
-
-T = TypeVar("T")
 
 
 class Uncommitted(NamedTuple):
@@ -30,7 +28,7 @@ def advice_for(name: str) -> str | None:
     return None
 
 
-async def explained(answer: Awaitable[T]) -> T:
+async def explained[T](answer: Awaitable[T]) -> T:
     """Await a command's answer. If its run is missing because of such a transaction, say so."""
     try:
         return await answer

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
@@ -32,8 +32,6 @@ from flowfabric.util.json_text import exact_text, parse_exact
 from flowfabric.util.sse import END, Message, encoded, heartbeat
 lazy from flowfabric.contracts.wire import to_wire
 lazy from flowfabric.engine.interface import AnyEngine
-
-R = TypeVar("R")
 
 FRAME_ROWS: Final = 16
 """The number of frames per page. It is small, because frames may be large and a page is held in memory."""
@@ -137,7 +135,7 @@ class Updates:
                     async with waiting_for_others():
                         await changes.wait_or_poll(POLL_MS)
 
-    async def _execute(self, command: Command[R]) -> R:
+    async def _execute[R](self, command: Command[R]) -> R:
         return await self._engine().execute(command, namespace=self._namespace)
 
     @staticmethod
@@ -243,7 +241,7 @@ class ExecutionCursor(msgspec.Struct):
 class Execute(Protocol):
     """A function that executes commands with the reader's permissions."""
 
-    async def __call__(self, command: Command[R]) -> R:
+    async def __call__[R](self, command: Command[R]) -> R:
         """Execute one command."""
 
 

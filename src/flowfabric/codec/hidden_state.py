@@ -35,7 +35,7 @@ from flowfabric.codec.json_form import (
 from flowfabric.codec.roundtrip import paired_items
 from flowfabric.codec.type_shapes import DEFAULT_FACTORIES
 
-UNKNOWN: Final = object()
+UNKNOWN = sentinel("UNKNOWN")
 """Stands for the decoded value if the reader's type is not known."""
 
 _ATOMS: Final = frozenset({str, int, float, bool, NoneType})

@@ -55,7 +55,7 @@ def sample_of(value: Any, depth: int = 3) -> Any:
     return value
 
 
-_RENAMED: Final = object()
+_RENAMED = sentinel("_RENAMED")
 
 
 def _members(before: dict[Any, Any], after: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:

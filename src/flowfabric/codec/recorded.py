@@ -35,7 +35,7 @@ from flowfabric.core.payloads.payload_marks import without_class_tags
 SECRET_MASK: Final = b"**********"
 """The placeholder that Pydantic writes instead of a secret."""
 
-_ABSENT: Final = object()
+_ABSENT = sentinel("_ABSENT")
 EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, bytearray)
 
 

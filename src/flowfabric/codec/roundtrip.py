@@ -35,7 +35,7 @@ _STANDARD_SUBCLASSES: Final = (datetime, bool, IPv4Interface, IPv6Interface)
 
 _LEAVES: Final = frozenset({str, int, float, bool, type(None), datetime})
 
-_ABSENT: Final = object()
+_ABSENT = sentinel("_ABSENT")
 """The placeholder for a part of a document that has no counterpart in the Python value."""
 
 

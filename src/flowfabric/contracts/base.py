@@ -5,11 +5,9 @@ An outcome describes a result; its tag is the variant's name on the wire. Subcla
 automatically frozen and keyword-only.
 """
 
-from typing import Any, Generic, TypeVar, dataclass_transform
+from typing import Any, dataclass_transform
 
 import msgspec
-
-Result = TypeVar("Result", covariant=True)
 
 
 class FrozenMeta(msgspec.StructMeta):
@@ -26,7 +24,7 @@ class FrozenMeta(msgspec.StructMeta):
 
 # ``dataclass_transform`` describes the metaclass's effect to type checkers; msgspec does not need it.
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(msgspec.field,))
-class Command(msgspec.Struct, Generic[Result], frozen=True, kw_only=True, metaclass=FrozenMeta):
+class Command[Result](msgspec.Struct, frozen=True, kw_only=True, metaclass=FrozenMeta):
     """A request to the engine. ``Result`` is the type that ``Engine.execute`` returns for it."""
 
     def validate(self) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from enum import Enum
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, overload
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, overload
 
 import msgspec
 
@@ -54,7 +54,6 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.errors import InvalidInput
 
-T = TypeVar("T")
 _Struct = type[msgspec.Struct]
 
 # Structs that are serialised as the bare value of their single field.
@@ -107,7 +106,7 @@ _PAYLOAD, _PAYLOAD_BASE64 = "payload", "payload_base64"
 
 
 @overload
-def from_json(data: bytes | str, kind: type[T]) -> T: ...
+def from_json[T](data: bytes | str, kind: type[T]) -> T: ...
 @overload
 def from_json(data: bytes | str, kind: Any) -> Any: ...
 def from_json(data: bytes | str, kind: Any) -> Any:

@@ -6,7 +6,7 @@ an earlier release may have stored it, and because the names of steps are stored
 
 from collections.abc import Iterator
 from functools import cache
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -16,8 +16,6 @@ from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.predicates import hints_of
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.util.redaction import mask
-
-T = TypeVar("T")
 
 STORED: Final = frozenset({
     "admission_summary", "blocking_detail", "error", "failure_reason", "failure_traceback", "if_waived",
@@ -37,7 +35,7 @@ WITHOUT_DIAGNOSTICS: Final[set[type]] = set()
 """The command types that were found to need no masking. Looking here first saves most commands a call."""
 
 
-def masked_command(command: T) -> T:
+def masked_command[T](command: T) -> T:
     """Return a valid command with the secrets in its diagnostic fields masked."""
     kind: Any = type(command)
     if not _plan(kind, STORED):
@@ -46,7 +44,7 @@ def masked_command(command: T) -> T:
     return masked
 
 
-def masked_outcome(outcome: T) -> T:
+def masked_outcome[T](outcome: T) -> T:
     """Return an outcome with the secrets in its diagnostic fields and step names masked."""
     masked: T = _masked(outcome, SHOWN)
     return masked

@@ -13,7 +13,6 @@ from typing import Any, Final
 from flowfabric.contracts.flows import EdgeGroupState
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.records import (
-    AnyRecord,
     Edge,
     EdgeGroup,
     Flow,
@@ -27,7 +26,9 @@ from flowfabric.core.records import (
 from flowfabric.core.work import Work
 
 
-def derive(flow: Flow, progress: FlowProgress, record_type: type[AnyRecord]) -> dict[str, AnyRecord]:
+def derive[AnyRecord: Record](
+    flow: Flow, progress: FlowProgress, record_type: type[AnyRecord]
+) -> dict[str, AnyRecord]:
     """Derive an inline flow's records of one type, keyed by identity. Return ``{}`` for any other flow."""
     if flow.graph is None or not progress.is_inline:
         return {}

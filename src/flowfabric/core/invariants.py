@@ -9,7 +9,7 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -86,7 +86,6 @@ from flowfabric.core.state import situation_of
 from flowfabric.core.topics import NOTES
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState, LockPhase
 
-H = TypeVar("H")
 Finding = tuple[str, str]
 """A violated invariant's name and a description of the violation."""
 
@@ -142,7 +141,7 @@ def latest_life(events: list[Event]) -> tuple[Event, ...]:
     return tuple(events[created[-1] :] if created else events)
 
 
-def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], records: H) -> list[Finding]:
+def check_all[H](invariants: Mapping[str, Callable[[H], Iterable[str]]], records: H) -> list[Finding]:
     """Check one execution or flow against the given invariants, and return all violations."""
     return [(name, detail) for name, check in invariants.items() for detail in check(records)]
 

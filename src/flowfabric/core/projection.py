@@ -1,13 +1,9 @@
 """Building the structs that queries return by copying fields of the same name from stored records."""
 
-from typing import TypeVar
-
 import msgspec
 
-S = TypeVar("S", bound=msgspec.Struct)
 
-
-def project(kind: type[S], source: object, /, **fields: object) -> S:
+def project[S: msgspec.Struct](kind: type[S], source: object, /, **fields: object) -> S:
     """Build a struct of type ``kind`` from ``fields``, and copy its remaining fields from ``source``.
 
     Defaults are never used, so renaming a field on either side raises an error.

@@ -5,16 +5,13 @@ main record, which is loaded first and stores the last request id and outcome fo
 """
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar, get_args
+from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
 from flowfabric.contracts.base import Command
 from flowfabric.core.records import Execution, Key, decoder_of
 lazy from flowfabric.core.work import Work
-
-C = TypeVar("C", bound=Command[Any])
-R = TypeVar("R")
 
 
 class Latest(NamedTuple):
@@ -84,17 +81,17 @@ def no_reads(command: Any) -> tuple[Key, ...]:
     return ()
 
 
-def _no_compaction(outcome: R) -> R:
+def _no_compaction[R](outcome: R) -> R:
     """Return the outcome unchanged. This is the default for ``compact``."""
     return outcome
 
 
-def _no_expansion(work: Work, command: Any, outcome: R) -> R:
+def _no_expansion[R](work: Work, command: Any, outcome: R) -> R:
     """Return the stored outcome unchanged. This is the default for ``expand``."""
     return outcome
 
 
-def rule(
+def rule[C: Command[Any], R](
     command_type: type[C],
     *,
     subject: Callable[[C], Key | None] = execution_subject,

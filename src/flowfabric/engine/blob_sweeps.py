@@ -11,7 +11,7 @@ import logging
 import random
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,8 +24,6 @@ from flowfabric.engine.operations.lists import load_one, load_records
 from flowfabric.stores.base import Store
 from flowfabric.util.threads import ThreadPool
 lazy from flowfabric.engine.interface import AnyEngine
-
-R = TypeVar("R")
 
 PAGE: Final = 32
 DAY_MS: Final = 86_400_000
@@ -82,7 +80,7 @@ async def sweep(store: Store, offload: Offload) -> Swept:
     return Swept(referenced=len(names - unreferenced), marked=len(record.unreferenced), removed=len(removed))
 
 
-async def _in_bucket(call: Callable[..., R], *arguments: object) -> R:
+async def _in_bucket[R](call: Callable[..., R], *arguments: object) -> R:
     """Call a method of ``Offload`` in a thread, and report its driver's errors as an outage."""
     try:
         return await _threads.run(call, *arguments)

@@ -20,7 +20,7 @@ import re
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, Unpack, cast
+from typing import Any, Final, Protocol, Unpack, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -61,9 +61,6 @@ from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
 from flowfabric.util.threads import ThreadPool
 lazy from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
-
-R = TypeVar("R")
-C = TypeVar("C")
 
 CODECS_MAX: Final = 4
 THREADS_MAX: Final = 256
@@ -252,7 +249,7 @@ class Codecs:
             log.warning("a stored value cannot be decoded: %s: %s", type(error).__name__, error)
             return None
 
-    async def encode_command(self, command: C) -> C:
+    async def encode_command[C](self, command: C) -> C:
         """Return a command with its inputs or its signal encoded."""
         given: Any = command
         # The worker has keyed a compensation's fingerprint.
@@ -374,7 +371,7 @@ class _Coding:
     def __init__(self, inner: EntryPoint, codecs: Codecs) -> None:
         self._inner, self._codecs = inner, codecs
 
-    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
+    async def execute[R](self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         [command], refusals = await self._read_inputs([command], options.get("namespace"))
         if refusals:
             raise refusals[0]
@@ -382,7 +379,7 @@ class _Coding:
         decoded: R = await self._codecs.decode_reply(command, outcome)
         return decoded
 
-    async def execute_many(
+    async def execute_many[R](
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
         commands, refusals = await self._read_inputs(commands, options.get("namespace"))
@@ -394,7 +391,7 @@ class _Coding:
         outcomes = iter(await self._execute_coded([commands[position] for position in kept], options))
         return [refusals.get(position) or next(outcomes) for position in range(len(commands))]
 
-    async def _execute_coded(
+    async def _execute_coded[R](
         self, commands: Sequence[Command[R]], options: BatchOptions
     ) -> list[R | Exception]:
         encoded = [await self._codecs.encode_command(command) for command in commands]
@@ -407,7 +404,7 @@ class _Coding:
                 decoded.append(error)
         return decoded
 
-    async def _read_inputs(
+    async def _read_inputs[C](
         self, commands: Sequence[C], caller_namespace: str | None
     ) -> tuple[list[C], dict[int, errors.InvalidInput]]:
         execute = partial(self._inner.execute, namespace=caller_namespace)

@@ -7,7 +7,7 @@ replace their input. Likewise, it puts a Celery task's corrected arguments into 
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -24,14 +24,12 @@ from flowfabric.core.payloads.declared_inputs import require_fitting_input
 from flowfabric.core.payloads.key_templates import with_filled_templates
 lazy from flowfabric.contracts.declarations import HandlerDeclaration
 
-C = TypeVar("C")
-
 MERGING: Final = (OverlapAction.BATCH, OverlapAction.DEBOUNCE)
 LISTED_SUBMISSIONS: Final[dict[type, str]] = {SubmitFlowArgs: "executions", SubmitChildrenArgs: "children"}
 """The commands that have several submissions, and the field that lists them."""
 
 
-async def read_plain_inputs(
+async def read_plain_inputs[C](
     commands: Sequence[C],
     declared: Callable[[str, str], Awaitable[Sequence[HandlerDeclaration]]],
     find: Callable[[FindRunArgs], Awaitable[Any]],
@@ -77,7 +75,7 @@ async def read_plain_inputs(
     return filled, refusals
 
 
-async def with_whole_message(command: C, read: Callable[[Any], Awaitable[Any]]) -> C:
+async def with_whole_message[C](command: C, read: Callable[[Any], Awaitable[Any]]) -> C:
     """Return a command in which a Celery task's corrected input is a whole message. ``read`` decodes.
 
     Raises:

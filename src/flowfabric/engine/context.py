@@ -1,7 +1,7 @@
 """The interfaces through which operations use an engine."""
 
 from collections.abc import Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from flowfabric.engine.layers import EntryPoint
 lazy from flowfabric.contracts.base import Command
@@ -18,8 +18,6 @@ lazy from flowfabric.engine.outages import FaultLog
 lazy from flowfabric.engine.removals import RemovalLimit
 lazy from flowfabric.engine.tallies import Tallies
 lazy from flowfabric.stores.base import Durability, Store
-
-R = TypeVar("R")
 
 
 class OutboxContext(Protocol):
@@ -47,10 +45,10 @@ class Context(OutboxContext, EntryPoint, Protocol):
     durability: Durability | None
     own_retention: RetentionPeriods | None
 
-    async def execute_direct(self, command: Command[R], envelope: Envelope) -> R:
+    async def execute_direct[R](self, command: Command[R], envelope: Envelope) -> R:
         """Execute one command, bypassing the layers."""
 
-    async def execute_many_direct(
+    async def execute_many_direct[R](
         self, requests: Sequence[tuple[Command[R], Envelope]]
     ) -> list[R | Exception]:
         """Execute several commands, bypassing the layers."""

@@ -13,7 +13,7 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
@@ -26,8 +26,6 @@ from flowfabric.errors import Unavailable
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 lazy from flowfabric.engine.layers import EntryPoint, Layer
-
-T = TypeVar("T")
 
 log = logging.getLogger("flowfabric.engine")
 
@@ -105,7 +103,7 @@ class OwnerLoop:
         """Whether this process was forked after the handle was created."""
         return self._process != os.getpid()
 
-    async def carry(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def carry[T](self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine in the owning loop, and await its result from another loop."""
         call = _Call(self, make)
         future = asyncio.wrap_future(call.future)
@@ -119,7 +117,7 @@ class OwnerLoop:
             raise Unavailable(CUT_OFF)
         return future.result()
 
-    def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call[T](self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine in the owning loop, and block this thread until it finishes."""
         call = _Call(self, make)
         try:
@@ -138,7 +136,7 @@ class OwnerLoop:
             call.future.cancel()
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """A coroutine submitted to the owning loop from outside."""
 
     def __init__(self, owner: OwnerLoop, make: Callable[[], Coroutine[Any, Any, T]]) -> None:
@@ -222,7 +220,7 @@ class BaseEngine(ABC):
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
-    async def execute(
+    async def execute[T](
         self,
         command: Command[T],
         *,
@@ -260,7 +258,7 @@ class BaseEngine(ABC):
             command, request_id=request_id, namespace=namespace, actor=actor
         )
 
-    async def execute_many(
+    async def execute_many[T](
         self,
         commands: Sequence[Command[T]],
         *,
@@ -286,7 +284,7 @@ class BaseEngine(ABC):
             commands, request_ids=request_ids, namespace=namespace, actor=actor
         )
 
-    async def _execute_many_guarded(
+    async def _execute_many_guarded[T](
         self, guard: OutageGuard, commands: Sequence[Command[T]], namespace: str | None, actor: str
     ) -> list[T | Exception]:
         """Execute commands, resending those that hit an outage under their original request ids."""

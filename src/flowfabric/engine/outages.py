@@ -10,12 +10,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from flowfabric import errors
 from flowfabric.codec.errors import Unencodable
-
-R = TypeVar("R")
 
 ANSWERS: Final = (
     errors.InvalidInput,
@@ -120,7 +118,7 @@ class OutageGuard(Protocol):
     def covers(self, engine: object) -> bool:
         """Return whether calls to this engine are currently retried."""
 
-    def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
+    def repeat[R](self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """Call ``send``, and retry it with the same request id for as long as an outage lasts."""
 
 

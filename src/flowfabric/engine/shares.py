@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from typing import Final, get_args
 
 from flowfabric.core.records import EscrowShare, Key, Record, kind_of, share_keys
-from flowfabric.core.rules.shared.shares import AnyOwner, Owner, with_shares
+from flowfabric.core.rules.shared.shares import Owner, with_shares
 from flowfabric.core.work import Escrow
 lazy from flowfabric.stores.base import Commit, RecordStore
 
@@ -48,7 +48,7 @@ class ConflictTracker(Escrow):
             self._contended.difference_update(change.key for change in commit.changes)
 
 
-async def add_shares(store: RecordStore, owners: Iterable[AnyOwner]) -> list[AnyOwner]:
+async def add_shares[AnyOwner: Owner](store: RecordStore, owners: Iterable[AnyOwner]) -> list[AnyOwner]:
     """Return loaded records with their shares added, omitting any that were deleted meanwhile.
 
     The split records are loaded again, because a record and its shares must come from one snapshot.

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -42,8 +42,6 @@ from flowfabric.engine.sizes import batch_size
 from flowfabric.stores.base import Borrowed, Conflict
 lazy from flowfabric.engine.codecs import Codecs
 lazy from flowfabric.engine.context import Context
-
-R = TypeVar("R")
 
 _SUBMITTING: Final = (CreateExecutionArgs, SubmitOverlappingArgs, NoteJoinedKeyArgs, SubmitFlowArgs)
 _RUN_PREFIXES: Final = key_for(Execution, ""), key_for(NewestRun, "")
@@ -90,7 +88,7 @@ class InlineEngine:
                 raise
             await self.store.keep()
 
-    async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
+    async def execute[R](self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command inside an ``act()`` block, and raise the error if the command is refused."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
             [creation] = await self._encoded([command])
@@ -102,7 +100,7 @@ class InlineEngine:
             return cast("R", await submit_keyed_flow(context, submission, self._envelope()))
         return (await self.execute_many([command]))[0]
 
-    async def execute_many(self, commands: Sequence[Command[R]]) -> list[R]:
+    async def execute_many[R](self, commands: Sequence[Command[R]]) -> list[R]:
         """Execute several commands inside an ``act()`` block, and raise the first error, if any."""
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
@@ -139,7 +137,7 @@ class InlineEngine:
             raise errors.TransactionOutdated(_OUTDATED)
         return await with_overlaps(self, self.store, requests, [request.answer for request in batch])
 
-    async def _encoded(self, commands: Sequence[R]) -> Sequence[R]:
+    async def _encoded[R](self, commands: Sequence[R]) -> Sequence[R]:
         async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:
             record = await load_one(self.store, KindDeclarations, kind_identity(namespace, kind))
             return [] if record is None else record.in_force

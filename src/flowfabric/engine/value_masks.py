@@ -4,7 +4,7 @@ import json
 import re
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
@@ -15,8 +15,6 @@ from flowfabric.errors import InvalidInput
 from flowfabric.util.answer_tokens import answer_token_spans, has_candidate, note_key_ids, token_start
 from flowfabric.util.redaction import MASK
 lazy from flowfabric.engine.layers import EntryPoint
-
-R = TypeVar("R")
 
 WHOLE: Final = ""
 """The name that stands for the input itself."""
@@ -75,7 +73,7 @@ async def note_signing_keys(engine: EntryPoint) -> None:
     note_key_ids(keys.current_kid or "", *(key.kid for key in keys.verifying))
 
 
-def without_tokens(value: R, kind: Any) -> R:
+def without_tokens[R](value: R, kind: Any) -> R:
     """Return a value of type ``kind`` with each answer token replaced by asterisks."""
     text = pack(value, MSGPACK).decode(errors=_LOSSLESS)
     parts, done = [], 0

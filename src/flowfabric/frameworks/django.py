@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import tzinfo
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakSet
 
 lazy import django
@@ -24,8 +24,6 @@ lazy from django.apps import apps
 lazy from django.conf import settings
 lazy from django.utils import timezone, translation
 lazy from django.utils.module_loading import autodiscover_modules
-
-R = TypeVar("R")
 
 log = logging.getLogger("flowfabric.worker")
 _thread: Final = threading.local()
@@ -146,7 +144,7 @@ def activate_locale(locale: Locale | None) -> None:
             timezone.activate(locale.time_zone)
 
 
-def call_and_close(function: Callable[..., R], *args: Any) -> R:
+def call_and_close[R](function: Callable[..., R], *args: Any) -> R:
     """Call a function in a thread that later calls will not return to, and close the thread's connections."""
     try:
         return function(*args)

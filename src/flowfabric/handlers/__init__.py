@@ -7,7 +7,7 @@ import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 import msgspec
 
@@ -57,8 +57,6 @@ __all__ = [
     "RETRIES_DEFAULT",
     "BoundCall",
     "Handler",
-    "P",
-    "R",
     "handler_policy",
     "milliseconds",
     "require_handler",
@@ -66,20 +64,15 @@ __all__ = [
 
 _FAILURE_TYPES = (Failure, Any, object, dict)
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 if TYPE_CHECKING:
-    T = TypeVar("T", bound=TaskParameter)
-    First_contra = TypeVar("First_contra", contravariant=True)
-    Result_co = TypeVar("Result_co", covariant=True)
 
-    class _WithFirst(Protocol[First_contra, P, Result_co]):
+    class _WithFirst[First, **P, Result](Protocol):
         """A handler, seen as its first parameter, its other parameters and its result."""
 
-        def __call__(self, first: First_contra, /, *args: P.args, **kwargs: P.kwargs) -> object: ...
+        def __call__(self, first: First, /, *args: P.args, **kwargs: P.kwargs) -> object: ...
 
-        def _result(self) -> Result_co: ...
+        def _result(self) -> Result: ...
 
     class _AnyValue:
         """A type that only a parameter annotated ``Any`` or ``object`` accepts, which may not be the task."""
@@ -92,20 +85,22 @@ if TYPE_CHECKING:
         """
 
         @overload
-        def __get__(
+        def __get__[R](
             self, handler: _WithFirst[_AnyValue, ..., R], _: object
         ) -> Callable[..., BoundCall[R]]: ...
 
         @overload
-        def __get__(self, handler: _WithFirst[T, P, R], _: object) -> Callable[P, BoundCall[R]]: ...
+        def __get__[T: TaskParameter, **P, R](
+            self, handler: _WithFirst[T, P, R], _: object
+        ) -> Callable[P, BoundCall[R]]: ...
 
         @overload
-        def __get__(self, handler: Handler[P, R], _: object) -> Callable[P, BoundCall[R]]: ...
+        def __get__[**P, R](self, handler: Handler[P, R], _: object) -> Callable[P, BoundCall[R]]: ...
 
         def __get__(self, handler: Any, _: object) -> Any: ...
 
 
-class Handler(Generic[P, R]):
+class Handler[**P, R]:
     """A function that is registered under a handler name. Calling the handler calls the function.
 
     ``R`` is the result type of its runs. For an ``async def``, that is the type of the awaited result.
@@ -317,7 +312,7 @@ class Handler(Generic[P, R]):
         return encoded
 
 
-class BoundCall(Generic[R]):
+class BoundCall[R]:
     """A handler together with its arguments, as returned by ``Handler.bind``.
 
     Attributes:
@@ -377,7 +372,7 @@ type Target[R] = Handler[..., R] | BoundCall[R]
 """A handler, or a call of a handler."""
 
 
-def unbound(target: Target[R] | str, value: Any) -> tuple[Handler[..., R] | str, Any]:
+def unbound[R](target: Target[R] | str, value: Any) -> tuple[Handler[..., R] | str, Any]:
     """Return the handler and the input of a submission. A bound call is its own input.
 
     Raises:

@@ -2,13 +2,11 @@
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Generic, Literal, TypeVar
-
-T = TypeVar("T")
+from typing import Literal
 
 
 @dataclass(frozen=True, kw_only=True)
-class Failure(Generic[T]):
+class Failure[T]:
     """How a run ended without success. It is the input of the handler that ``on_failure=`` names.
 
     Attributes:

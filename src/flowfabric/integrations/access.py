@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric import sync
 from flowfabric.app import FlowFabric
@@ -27,9 +27,6 @@ from flowfabric.util.addresses import scheme_of
 from flowfabric.util.forks import after_fork, is_uwsgi_master, notice_fork
 from flowfabric.util.user_warnings import WarningLog
 from flowfabric.worker.extensions import WorkerExtension
-
-T = TypeVar("T")
-SomeRun = TypeVar("SomeRun", bound=Run[Any])
 
 FORK_WAIT_S: Final = 10.0
 """How long a fork waits for the calls of other threads."""
@@ -74,7 +71,7 @@ class AppAccess:
         self._calls, self._calls_ended = 0, threading.Condition()
         self._closes_for_forks = False
 
-    def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call[T](self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine while the app is started, and wait for it. Open the store if that is needed.
 
         Raises:
@@ -166,14 +163,16 @@ class AppAccess:
         """Open a ``Depends(...)`` around every handler, before all other dependencies."""
         self.app._dependencies = app_dependencies([dependency]) + self.app._dependencies
 
-    def new_run(self, kind: type[SomeRun], handler: Handler[..., Any] | str, run_id: str | None) -> SomeRun:
+    def new_run[SomeRun: Run[Any]](
+        self, kind: type[SomeRun], handler: Handler[..., Any] | str, run_id: str | None
+    ) -> SomeRun:
         """Create the handle of a run that is yet to be submitted."""
         app, result_type = self.app, self.submissions.result_type(handler)
         return kind(
             app._engine_of_runs, run_id, app.namespace, result_type=result_type, handlers=app.handlers
         )
 
-    def blocking(self, run: Run[T]) -> sync.Run[T]:
+    def blocking[T](self, run: Run[T]) -> sync.Run[T]:
         """Return the sync handle of an async run."""
         return sync.Run(self._loop.portal, run)
 

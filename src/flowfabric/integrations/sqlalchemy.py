@@ -11,7 +11,7 @@ from collections import UserDict
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Final, overload
 
 lazy from sqlalchemy import ColumnClause
 lazy from sqlalchemy.orm import Session, SessionTransaction
@@ -64,13 +64,9 @@ except ImportError as error:
 
 __all__ = ["once", "step_table", "within"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-S = TypeVar("S", bound="Session")
-A = TypeVar("A", bound=AsyncSession)
 
 _NO_ACTIVE_TRANSACTION: Final = "25P01"
-_ABSENT: Final = object()
+_ABSENT = sentinel("_ABSENT")
 _CURRENT_SETTINGS: Final[list[ColumnClause[Any]]] = list(map(literal_column, READ_SETTINGS))
 _SQLITE_WRITE: Final = re.compile(r"\s*(insert|update|delete|replace)\b", re.IGNORECASE)
 """The statements before which sqlite3 begins a transaction."""
@@ -156,7 +152,7 @@ def within(ff: FlowFabric | sync.FlowFabric, session: Any) -> Any:
 
 
 @overload
-def once(
+def once[A: AsyncSession, **P, R](
     task: Task | SyncTask,
     sessions: async_sessionmaker[A],
     function: Callable[Concatenate[A, P], Awaitable[R]],
@@ -164,7 +160,7 @@ def once(
 
 
 @overload
-def once(
+def once[S: Session, **P, R](
     task: Task | SyncTask, sessions: sessionmaker[S], function: Callable[Concatenate[S, P], R]
 ) -> Callable[P, R]: ...
 

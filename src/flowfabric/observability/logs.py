@@ -16,13 +16,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from types import MappingProxyType
 from typing import IO, Any, Final
 
 from flowfabric.util.escapes import escape_json, escape_line, escape_lines
 from flowfabric.util.redaction import Redactor, mask
 
-_NONE: Final[Mapping[str, str | int]] = MappingProxyType({})
+_NONE: Final[Mapping[str, str | int]] = frozendict()
 _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log_fields", default=_NONE)
 _BESIDE_OWN_FIELDS: Final = "_flowfabric_fields"
 """The attribute for the context fields of a record on which the application has set ``fields``."""

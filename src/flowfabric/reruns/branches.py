@@ -19,8 +19,8 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
-from types import FrameType, MappingProxyType
-from typing import Any, Final, Self, TypeVar, cast
+from types import FrameType
+from typing import Any, Final, Self, cast
 from weakref import WeakSet, ref
 
 from flowfabric.core.journal.roles import shortened
@@ -32,13 +32,11 @@ from flowfabric.reruns.interrupts import Unwinding, is_interrupt
 from flowfabric.util.blocks import transparent_context
 lazy from flowfabric.reruns.ordering.gate import Gate
 
-T = TypeVar("T")
-
 active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch", default=None)
 
-UNORDERED: Final = object()
+UNORDERED = sentinel("UNORDERED")
 """A sentinel that is used as ``Branch.caller`` if the branch's calls have no reproducible order."""
-FRAMEWORK: Final = object()
+FRAMEWORK = sentinel("FRAMEWORK")
 """A sentinel that is used as ``Branch.caller`` if a framework, such as an agent library, owns the branch.
 
 Frameworks move contexts between asyncio tasks, so any task may make calls in such a branch.
@@ -87,7 +85,7 @@ class Member(CancelScope):
     has_won = has_lost = False
     is_given_up: bool | None = None
     race_size = 0
-    race_failures: Mapping[int, BaseException] = MappingProxyType({})
+    race_failures: Mapping[int, BaseException] = frozendict()
 
     def __init__(self, group: str, index: int) -> None:
         super().__init__()
@@ -609,5 +607,5 @@ def current_caller() -> object:
         return threading.get_ident()
 
 
-_NO_TASK: Final = object()
+_NO_TASK = sentinel("_NO_TASK")
 """The value that ``current_caller`` returns in an event loop callback, which belongs to no branch."""

@@ -50,7 +50,7 @@ current_call: Final[ContextVar[object | None]] = ContextVar("flowfabric_call", d
 
 The value is ``ENGINE`` in other engine code, and None in handler code.
 """
-ENGINE: Final = object()
+ENGINE = sentinel("ENGINE")
 """A sentinel that ``current_call`` holds in engine code that a handler runs outside ``Task`` methods."""
 
 next_tick: Final = itertools.count(1).__next__

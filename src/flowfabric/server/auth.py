@@ -19,7 +19,7 @@ from datetime import datetime
 from enum import StrEnum
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -131,9 +131,6 @@ class GroupEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
     roles: tuple[Role, ...] = (Role.READ,)
     namespace: str | None = None
-
-
-E = TypeVar("E", UserEntry, GroupEntry)
 
 
 class User(msgspec.Struct, frozen=True):
@@ -325,7 +322,9 @@ def read_tokens_and_users(path: Path) -> tuple[tuple[TokenEntry, ...], tuple[Use
     return tokens, (*users, *_named_entries(document, path, "group", GroupEntry))
 
 
-def _named_entries(document: dict[str, Any], path: Path, noun: str, kind: type[E]) -> list[E]:
+def _named_entries[E: (UserEntry, GroupEntry)](
+    document: dict[str, Any], path: Path, noun: str, kind: type[E]
+) -> list[E]:
     entries: dict[str, E] = {}
     for number, table in enumerate(document.get(noun, [])):
         try:

@@ -6,7 +6,7 @@ and the password fields of inputs.
 """
 
 import asyncio
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -17,13 +17,11 @@ from flowfabric.engine.value_masks import note_signing_keys, without_tokens
 from flowfabric.util.answer_tokens import has_candidate
 lazy from flowfabric.engine.engine import Engine
 
-R = TypeVar("R")
-
 INLINE_BYTES_MAX: Final = 256 * 1_024
 """The size above which an outcome, such as a page of long logs, is masked outside the event loop."""
 
 
-async def without_secrets(engine: Engine, outcome: R, kind: Any, *, is_for_submitter: bool = False) -> R:
+async def without_secrets[R](engine: Engine, outcome: R, kind: Any, *, is_for_submitter: bool = False) -> R:
     """Return an outcome with its diagnostics and its answer tokens masked.
 
     Args:

@@ -6,7 +6,7 @@ Arguments that a Celery task's sender has hidden are treated alike, also in the 
 
 import json
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -28,8 +28,6 @@ from flowfabric.engine.value_masks import ValueMasks
 from flowfabric.util.redaction import MASK
 lazy from flowfabric.engine.engine import Engine
 
-R = TypeVar("R")
-
 _LISTS: Final[dict[type, str]] = {
     BulkPreview: "examples",
     ListExecutionsResult: "executions",
@@ -42,7 +40,7 @@ _INPUTS: Final[dict[type, str]] = {
 }
 
 
-async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> R:
+async def without_passwords[R](engine: Engine, command: Command[R], outcome: R) -> R:
     """Return an outcome with asterisks in the password fields of the inputs and previews that it contains."""
     masks = ValueMasks(engine)
     found: Any = outcome

@@ -1,6 +1,6 @@
 """The roles that may execute each operation. An operation that is not listed requires ``admin``."""
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.engine.layers import operation_name
 from flowfabric.errors import Unauthorized
 from flowfabric.server.auth import Principal, Role
-
-C = TypeVar("C", bound=Command[Any])
 
 _READS: Final = frozenset({Role.READ})
 _SUBMITS: Final = frozenset({Role.SUBMIT})
@@ -307,7 +305,7 @@ def may_answer_for_others(principal: Principal) -> bool:
     return principal.may(_OPERATES)
 
 
-def as_principal(principal: Principal, command: C) -> C:
+def as_principal[C: Command[Any]](principal: Principal, command: C) -> C:
     """Return ``command``, adjusted so that it does no more than the principal is allowed to do.
 
     For example, only operators may act in another person's name.
@@ -336,7 +334,7 @@ def as_principal(principal: Principal, command: C) -> C:
     return command if principal.may(_WORKS | _OPERATES) else _confirming_only(command)
 
 
-def _confirming_only(command: C) -> C:
+def _confirming_only[C: Command[Any]](command: C) -> C:
     """Restrict a command that creates or declares an object to confirming that the object already exists.
 
     This sets the command's ``existing_only`` field. Other commands are returned unchanged.

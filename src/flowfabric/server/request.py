@@ -7,7 +7,7 @@ and body types. A command reaches the engine only after all of them pass.
 import asyncio
 import re
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 import msgspec
@@ -44,9 +44,6 @@ from flowfabric.server.service import Service
 from flowfabric.util.json_members import repeated_member, unknown_member
 from flowfabric.util.json_text import parse_exact, require_shallow, without_strings
 lazy from flowfabric.engine.engine import Engine
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 JSON: Final = "application/json"
 REQUEST_ID: Final = b"idempotency-key"
@@ -170,7 +167,7 @@ class ApiRequest:
         is_control_plane = not self.route.path.startswith("/v1/runs")
         return report(error, action, log_known=log_known, is_control_plane=is_control_plane)
 
-    async def wait_for(self, work: Coroutine[Any, Any, R]) -> R:
+    async def wait_for[R](self, work: Coroutine[Any, Any, R]) -> R:
         """Await a long-running coroutine, aborting it if the server stops or the token becomes invalid.
 
         Raises:
@@ -184,7 +181,7 @@ class ApiRequest:
             raise
         return await self.service.until_closing(work, self.grant)
 
-    async def execute(self, command: Command[R]) -> R:
+    async def execute[R](self, command: Command[R]) -> R:
         """Execute a command with the caller's rights, and return its outcome.
 
         Secrets in the outcome are masked, unless the caller may see them.
@@ -192,7 +189,7 @@ class ApiRequest:
         outcome = await self.execute_internal(as_principal(self.principal, command))
         return outcome if self.principal.may(TOKEN_VIEWER_ROLES) else await self.masked(command, outcome)
 
-    async def execute_internal(self, command: Command[R]) -> R:
+    async def execute_internal[R](self, command: Command[R]) -> R:
         """Execute a command without restricting it to the caller's rights or masking secrets.
 
         The outcome must not be sent to the caller.
@@ -216,7 +213,7 @@ class ApiRequest:
         compared.digest = digest[:DIGEST_BYTES]
         return compared
 
-    async def masked(self, command: Command[R], outcome: R) -> R:
+    async def masked[R](self, command: Command[R], outcome: R) -> R:
         """Return the outcome with its secrets masked, unless the caller's roles may see them."""
         if self.principal.may(TOKEN_VIEWER_ROLES):
             return outcome
@@ -231,7 +228,7 @@ class ApiRequest:
             return msgspec.structs.replace(shown, is_masked=True)
         return shown
 
-    async def masked_value(self, value: T, kind: Any) -> T:
+    async def masked_value[T](self, value: T, kind: Any) -> T:
         """Return a value of type ``kind`` with its secrets masked, except for workers and operators."""
         may_see = self.principal.may(TOKEN_VIEWER_ROLES)
         return value if may_see else await without_secrets(self.engine, value, kind)
@@ -379,7 +376,7 @@ class ApiRequest:
         self._document = members
         return members
 
-    async def document(self, kind: type[T]) -> T:
+    async def document[T](self, kind: type[T]) -> T:
         """Decode a plain JSON body as ``kind``.
 
         Raises:
@@ -391,7 +388,7 @@ class ApiRequest:
             raise refused(415, f"send Content-Type: {JSON}")
         return self.unpacked(data or (b"{}" if self.route.is_body_optional else b""), kind, JSON)
 
-    def unpacked(
+    def unpacked[T](
         self, data: bytes | msgspec.Raw, kind: type[T], form: str, permit: Callable[[T], T] | None = None
     ) -> T:
         """Decode a body, or part of a body, from plain JSON or msgpack into the type ``kind``.
@@ -422,7 +419,7 @@ class ApiRequest:
         if (path := unknown_member(decoded, value, TOLERATED_MEMBERS)) is not None:
             raise errors.InvalidInput(field=path[:128], rule="a known field; see /openapi.json")
 
-    async def command(self, kind: type[T], **fields: Any) -> T:
+    async def command[T](self, kind: type[T], **fields: Any) -> T:
         """Decode the body as a command, adding ``fields``, which come from the path or from the server.
 
         Raises:
@@ -536,7 +533,7 @@ def parse_unsigned(text: str, maximum: int) -> int | None:
     return int(text)
 
 
-def read_as(kind: type[T], raw: dict[str, Any]) -> T:
+def read_as[T](kind: type[T], raw: dict[str, Any]) -> T:
     """Convert decoded JSON in the public format (``Form.PUBLIC``) to the contract type ``kind``.
 
     Raises:

@@ -4,7 +4,7 @@ import asyncio
 import secrets
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.types import Scope
 
@@ -22,8 +22,6 @@ lazy from flowfabric.engine.engine import Engine
 lazy from flowfabric.engine.notifications.notifier import Notifier
 lazy from flowfabric.observability.exporter import Exposed
 lazy from flowfabric.observability.tracing import Tracing
-
-T = TypeVar("T")
 
 
 class Changes:
@@ -209,7 +207,7 @@ class Service:
         finally:
             self._exclusive.remove(name)
 
-    async def until_closing(self, work: Coroutine[Any, Any, T], grant: Grant | None = None) -> T:
+    async def until_closing[T](self, work: Coroutine[Any, Any, T], grant: Grant | None = None) -> T:
         """Await a coroutine, cancelling it if the server stops or the request's token becomes invalid.
 
         Raises:

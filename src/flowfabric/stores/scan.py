@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric.core.indexes import NAMES, IndexRow
 from flowfabric.core.records import Key, Record, RunLog, StreamMeta
@@ -10,8 +10,6 @@ from flowfabric.core.streams import stream_keys
 from flowfabric.core.work import Frame
 lazy from flowfabric.core.events import StoredEvent
 lazy from flowfabric.stores.base import Store
-
-T = TypeVar("T")
 
 PAGE: Final = 200
 
@@ -22,7 +20,7 @@ def scan_view(store: Store) -> Store:
     return view
 
 
-async def read_all(store: Store, reads: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def read_all[T](store: Store, reads: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run independent reads and return their results, concurrently only if the store pipelines reads.
 
     Without pipelining, each concurrent read would cost a task or a connection and save nothing.

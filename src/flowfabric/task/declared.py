@@ -13,7 +13,7 @@ import threading
 import uuid
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from typing import Any, Final, NoReturn, TypeVar, Unpack, overload
+from typing import Any, Final, NoReturn, Unpack, overload
 
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import current_guard
@@ -34,19 +34,17 @@ from flowfabric.task.task import start_declared
 from flowfabric.util.arguments import refusal
 lazy from flowfabric.task.options import StepKwargs
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 _plain_key: Final[ContextVar[str | None]] = ContextVar("flowfabric_plain_step_key", default=None)
 are_steps_plain: Final = ContextVar("flowfabric_are_steps_plain", default=False)
 """Whether a declared step is a plain call in this context, which runs another framework's task."""
 
 
 @overload
-def step(function: F, /) -> F: ...
+def step[F: Callable[..., Any]](function: F, /) -> F: ...
 
 
 @overload
-def step(
+def step[F: Callable[..., Any]](
     *, name: str | None = None, undo: Callable[..., Any] | None = None, **options: Unpack[StepKwargs]
 ) -> Callable[[F], F]: ...
 

@@ -7,7 +7,7 @@ import asyncio
 import functools
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.roundtrip import is_equal
@@ -47,8 +47,6 @@ __all__ = [
     "set_purpose",
 ]
 
-T = TypeVar("T")
-
 
 class Integration:
     """An integration's access to a handler run. Unless stated otherwise, methods run in the worker's loop.
@@ -86,7 +84,7 @@ class Integration:
         """Return the checker that keeps an agent's tool calls in their turns."""
         return self.shared(Turns, self._runtime.journal, self._runtime.matcher.guard, is_limit, is_tool)
 
-    def shared(self, cls: type[T], *arguments: Any) -> T:
+    def shared[T](self, cls: type[T], *arguments: Any) -> T:
         """Return this run's instance of a class, which is built with the arguments on first use."""
         instances = self._runtime.integrations
         if cls not in instances:
@@ -154,7 +152,7 @@ class Integration:
         path = parent.path_below(label) if label else f"{parent.path}{segment} > " if segment else parent.path
         return framework_branch(parent, path, is_framework)
 
-    def start_beside(self, label: str, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start_beside[T](self, label: str, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a new branch, so that the caller's later calls are not nested in its steps."""
         parent = current_branch()
         if parent is None:
@@ -177,7 +175,7 @@ class Integration:
         """
         return self._runtime.borrow(dependency, retire_on)
 
-    def block_on(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def block_on[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """In a sync handler's thread, run a coroutine in the worker's loop and return its result."""
         return self._runtime.block_on(coroutine)
 
@@ -210,7 +208,7 @@ class LibraryStep:
         self._key = self._journal.next_key(name, alike=alike, fingerprint=digest_of, arguments=self._values)
         self._failure: Failure | None = None
 
-    def recorded(self, returns: type[T]) -> T | BaseException | None:
+    def recorded[T](self, returns: type[T]) -> T | BaseException | None:
         """Return the result or the exception that ``run`` will take from the journal, without waiting."""
         journal, journal_key = self._journal, self._key
         if (entry := journal.recorded.get(journal_key)) is not None:
@@ -224,7 +222,7 @@ class LibraryStep:
             return None
         return error_of(journal.value_of(entry, StepFailure), None, journal.hold_back_for(journal_key))
 
-    async def run(
+    async def run[T](
         self, function: Callable[[], Coroutine[Any, Any, T]], fingerprint: str, *, may_vary: bool = False
     ) -> T:
         """Return the recorded result, or call the function and record its result as its annotated type.

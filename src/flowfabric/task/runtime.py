@@ -8,8 +8,7 @@ import threading
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from types import MappingProxyType
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from flowfabric import errors
 from flowfabric.client.submissions import Submissions
@@ -46,13 +45,11 @@ from flowfabric.task.state import RunState
 lazy from flowfabric.task.journal.deployment import Deployment
 lazy from flowfabric.task.processes import ProcessPool
 
-T = TypeVar("T")
-
 _STEP_KEYS: Final = uuid.UUID("0d0c7c1e-3f56-4f0b-8a0e-5b1f6f2c9a44")
 _building: Final = threading.RLock()
 
 
-class Part(Generic[T]):
+class Part[T]:
     """An attribute that is built on first use, and only once although several threads may use it first."""
 
     def __init__(self, build: Callable[[Runtime], T]) -> None:
@@ -108,8 +105,8 @@ class Runtime:
     next_round: NextRound | None = None
     earlier_attempt: int | None = None
     last_outcome_at: int | None = None
-    arguments: Mapping[str, Any] = MappingProxyType({})
-    dependencies: Mapping[str, Any] = MappingProxyType({})
+    arguments: Mapping[str, Any] = frozendict()
+    dependencies: Mapping[str, Any] = frozendict()
     borrow: Callable[[Dependency, tuple[type[Exception], ...]], AbstractAsyncContextManager[Any]]
 
     def __init__(
@@ -312,7 +309,7 @@ class Runtime:
         delay = DelayExecutionArgs(**self.journal.work, delay_until=0, source=LEASE_HOLDER)
         await self.waits.until_over(Wait(command=delay))
 
-    def call_from_thread(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
+    def call_from_thread[T](self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
         """Make a call in the worker's event loop, and block the calling thread until it returns."""
         if running_loop() is self.run.loop:
             # The caller is an async step function of a sync handler.
@@ -326,7 +323,7 @@ class Runtime:
             if self.leased.lease.stop_reason is Stop.CRASH:
                 freeze_thread()
 
-    def block_on(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def block_on[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine as ``call_from_thread`` does, and close it if it was never started."""
         try:
             return self.call_from_thread(lambda _: coroutine)

@@ -2,13 +2,9 @@
 
 import functools
 from collections.abc import Callable, Generator
-from typing import Generic, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-class _Block(Generic[T]):
+class _Block[T]:
     def __init__(self, generator: Generator[T]) -> None:
         self._generator = generator
 
@@ -32,7 +28,7 @@ class _Block(Generic[T]):
         return False
 
 
-def transparent_context(function: Callable[P, Generator[T]]) -> Callable[P, _Block[T]]:
+def transparent_context[**P, T](function: Callable[P, Generator[T]]) -> Callable[P, _Block[T]]:
     """Make a context manager as ``contextlib.contextmanager`` does, without changing exceptions.
 
     ``contextlib`` assigns to the exception's ``__traceback__``, which a frozen dataclass refuses.

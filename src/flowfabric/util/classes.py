@@ -1,11 +1,8 @@
 """Testing the class of a user's value without running its code."""
 
-import builtins
 from typing import Any, Final, TypeGuard
 
-DICTS: Final[tuple[type[Any], ...]] = (
-    (dict, builtins.frozendict) if hasattr(builtins, "frozendict") else (dict,)
-)
+DICTS: Final[tuple[type[Any], ...]] = (dict, frozendict)
 """The built-in dictionaries. The ``frozendict`` of Python 3.15 is not a subclass of ``dict``."""
 
 

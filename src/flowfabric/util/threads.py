@@ -15,12 +15,10 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric.util.forks import after_fork, notice_fork
-
-R = TypeVar("R")
 
 IDLE_S: Final = 5.0
 """How long a thread waits for another call before it ends."""
@@ -73,7 +71,7 @@ class ThreadPool:
         self._idle: dict[SimpleQueue[_Group | None], None] = {}
         """The inboxes of the idle threads. The latest is used first, so that surplus threads end."""
 
-    async def run(self, function: Callable[..., R], *args: Any, group: object = None) -> R:
+    async def run[R](self, function: Callable[..., R], *args: Any, group: object = None) -> R:
         """Call a function in a thread, in the caller's context. Cancellation leaves the thread running."""
         # `wrap_future(submit(...))` would do the same, at three times the cost.
         loop, context = asyncio.get_running_loop(), copy_context()
@@ -91,7 +89,7 @@ class ThreadPool:
         self.start(run, group, cancel=partial(report, future.cancel, None))
         return await future
 
-    def submit(self, call: Callable[[], R], key: object) -> Future[R]:
+    def submit[R](self, call: Callable[[], R], key: object) -> Future[R]:
         """Queue a call as ``start`` does, and return the future of its outcome."""
         future: Future[R] = Future()
 
@@ -183,7 +181,7 @@ class ThreadPool:
             return None
 
 
-def _call(
+def _call[R](
     call: Callable[[], R], succeed: Callable[[R], object], fail: Callable[[BaseException], object]
 ) -> None:
     try:

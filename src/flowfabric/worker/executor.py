@@ -13,16 +13,13 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from flowfabric.engine.outages import current_guard
 from flowfabric.frameworks.sentry import current_scopes, use_scopes
 from flowfabric.util.threads import ThreadPool
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 THREAD_PREFIX: Final = "flowfabric-handler"
 """The name prefix of the threads that run handlers and their steps."""
@@ -103,7 +100,7 @@ class RunExecutor(ThreadPoolExecutor):
         self._others = others
         self._runs = ThreadPool(f"{THREAD_PREFIX}-step", THREADS_PER_RUN, delays_exit=True)
 
-    def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+    def submit[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         if (run := current_guard.get()) is None:
             return self._others.submit(function, *args, **kwargs)
         # Unlike `to_thread`, `run_in_executor` brings no context, and the thread's own outlives the run.

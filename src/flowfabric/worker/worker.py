@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
-from types import MappingProxyType, TracebackType
+from types import TracebackType
 from typing import Annotated, Any, Final, Protocol, Self
 
 import msgspec
@@ -179,7 +179,7 @@ class Worker:
         InvalidInput: an option is invalid.
     """
 
-    _prefetch_of: Mapping[str, Prefetch] = MappingProxyType({})
+    _prefetch_of: Mapping[str, Prefetch] = frozendict()
     _prefetches: frozenset[Prefetch] = frozenset()
     _changes: Subscription | None = None
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.core.inline_graphs import derive_all
-from flowfabric.core.records import AnyRecord, Execution, Flow, FlowProgress, Key, Record, key_for, share_keys
-from flowfabric.core.rules.shared.shares import AnyOwner, with_shares
+from flowfabric.core.records import Execution, Flow, FlowProgress, Key, Record, key_for, share_keys
+from flowfabric.core.rules.shared.shares import Owner, with_shares
 from flowfabric.core.state import situation_of
 
 if TYPE_CHECKING:
@@ -62,16 +62,16 @@ class World:
         if known[-1:] != [fence]:
             known.append(fence)
 
-    def all(self, record_type: type[AnyRecord]) -> list[AnyRecord]:
+    def all[R](self, record_type: type[R]) -> list[R]:
         """Return all records of a type. Stored records are ordered by their last change."""
         tables = (*self._derived.values(), self.records)
         return [record for table in tables for record in table.values() if isinstance(record, record_type)]
 
-    def total(self, owner: AnyOwner) -> AnyOwner:
+    def total(self, owner: Owner) -> Owner:
         """Return a record with its shares added."""
         return with_shares(owner, map(self.records.get, share_keys(owner.key)))
 
-    def find(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
+    def find[R](self, record_type: type[R], identity: str) -> R | None:
         """Return the record with this type and identity, or None."""
         key = key_for(record_type, identity)
         record = next((table[key] for table in (self.records, *self._derived.values()) if key in table), None)

@@ -3,7 +3,7 @@
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -56,8 +56,6 @@ from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.instants import shown_time
 from flowfabric.core.payloads.celery_messages import shown_notes, task_call
 lazy from flowfabric.engine.interface import AnyEngine
-
-T = TypeVar("T")
 
 ATTEMPTS_SHOWN: Final = 20
 EVENTS_SHOWN: Final = 20
@@ -212,7 +210,7 @@ def _traceback(report: Report) -> tuple[str, list[str]]:
 
 
 async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> Report:
-    async def read(command_class: Callable[..., Command[T | None]], **fields: Any) -> T:
+    async def read[T](command_class: Callable[..., Command[T | None]], **fields: Any) -> T:
         result = await engine.execute(command_class(execution_id=execution_id, **fields))
         if result is None:
             raise errors.ExecutionNotFound(execution_id)

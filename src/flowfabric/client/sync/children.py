@@ -1,17 +1,15 @@
 """The synchronous ``Run`` of a child execution, for sync handlers."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from flowfabric.client.runs import Run as AsyncRun
 from flowfabric.client.sync.portal import Portal
 from flowfabric.client.sync.runs import Run
 from flowfabric.engine.event_loop import OwnerLoop
 
-T = TypeVar("T")
 
-
-async def blocking_run(
+async def blocking_run[T](
     submitting: Coroutine[Any, Any, AsyncRun[T]], wait: Callable[[Coroutine[Any, Any, Any]], Any]
 ) -> Run[T]:
     """Await a child's submission, and return a synchronous ``Run`` for the child.
@@ -32,6 +30,6 @@ class _WorkerPortal(Portal):
         self._owner = OwnerLoop()
         self._wait = wait
 
-    def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call[T](self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         result: T = self._wait(make())
         return result

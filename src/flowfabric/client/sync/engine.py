@@ -1,7 +1,7 @@
 """Synchronous wrappers of the engine and of event feeds."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from flowfabric.client.sync.portal import Each, Portal
 from flowfabric.contracts.base import Command
@@ -10,11 +10,8 @@ lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.engine.operations.events import Feed as AsyncFeed
 lazy from flowfabric.engine.operations.events import FeedOptions
 
-E = TypeVar("E", bound=FeedEvent, covariant=True)
-R = TypeVar("R")
 
-
-class Feed(Generic[E]):
+class Feed[E: FeedEvent]:
     """A blocking iterator of events as they happen; see ``flowfabric.engine.operations.events.Feed``.
 
     The feed starts when its ``with`` block is entered, or else when the first event is requested.
@@ -50,7 +47,7 @@ class Engine:
         self._portal = portal
         self._engine = engine
 
-    def execute(
+    def execute[R](
         self,
         command: Command[R],
         *,
@@ -63,7 +60,7 @@ class Engine:
             lambda: self._engine().execute(command, request_id=request_id, namespace=namespace, actor=actor)
         )
 
-    def execute_many(
+    def execute_many[R](
         self,
         commands: Sequence[Command[R]],
         *,

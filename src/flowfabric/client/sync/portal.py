@@ -12,16 +12,12 @@ import sys
 import threading
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Self
 
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.forks import after_fork, notice_fork
-
-P = ParamSpec("P")
-T = TypeVar("T")
-W = TypeVar("W")
 
 NOT_STARTED: Final = "FlowFabric is not started: use `with ff:` or call `ff.start()` first"
 INSIDE: Final = "a blocking call would deadlock here; in an async function use flowfabric.FlowFabric"
@@ -132,7 +128,7 @@ class Portal:
         self._users, self._thread, self._owner = 0, None, None
         self._is_kept_open = False
 
-    def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call[T](self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine in the loop and return its result.
 
         Raises:
@@ -141,7 +137,7 @@ class Portal:
         """
         return self._require_open().call(make)
 
-    def call_journalled(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call_journalled[T](self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine and return its result, like ``call``.
 
         Inside a handler, the coroutine runs in the worker's event loop instead, so that its calls are
@@ -190,7 +186,7 @@ def _reset_all() -> None:
 after_fork(_reset_all)
 
 
-class Twin(Generic[T]):
+class Twin[T]:
     """The base class of synchronous wrappers, which call an async object through a portal."""
 
     def __init__(self, portal: Portal, inner: T) -> None:
@@ -201,17 +197,19 @@ class Twin(Generic[T]):
         return repr(self._inner)
 
 
-def blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+def blocking[**P, T](method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking version of an async method, with the same signature and docstring."""
     return blocking_twin(lambda _, result: result, method)
 
 
-def journalled(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+def journalled[**P, T](
+    method: Callable[Concatenate[Any, P], Awaitable[T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking version of an async method whose calls are journalled in a handler."""
     return blocking_twin(lambda _, result: result, method, is_journalled=True)
 
 
-def blocking_twin(
+def blocking_twin[T, W, **P](
     twin: Callable[[Portal, T], W],
     method: Callable[Concatenate[Any, P], Awaitable[T]],
     *,
@@ -231,7 +229,7 @@ def blocking_twin(
     return call
 
 
-class Each(Generic[T]):
+class Each[T]:
     """A blocking iterator over an async iterator."""
 
     def __init__(

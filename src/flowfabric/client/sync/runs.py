@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 from uuid import UUID
 
 from flowfabric.client.budgets import Budget as AsyncBudget
@@ -20,11 +20,8 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.streams import StreamFrame
 from flowfabric.handlers.templates import Template
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-class Run(Twin[AsyncRun[T]]):
+class Run[T](Twin[AsyncRun[T]]):
     """A synchronous handle to one execution; see ``flowfabric.Run``."""
 
     def __init__(self, portal: Portal, run: AsyncRun[T]) -> None:
@@ -89,7 +86,7 @@ class Run(Twin[AsyncRun[T]]):
         return self._portal.call_journalled(lambda: self._inner.result(timeout))
 
     @overload
-    def ask(
+    def ask[R](
         self,
         name: str,
         payload: Any = None,
@@ -138,7 +135,7 @@ class Run(Twin[AsyncRun[T]]):
         )
 
     @overload
-    def wait_for_note(
+    def wait_for_note[R](
         self, name: str, *, note_type: type[R], timeout: timedelta | float | None = None
     ) -> R: ...
 
@@ -255,7 +252,7 @@ class FlowRun(Twin[AsyncFlowRun]):
     """Cancel the flow."""
 
     @overload
-    def member(self, member: Member[R]) -> Run[R]: ...
+    def member[R](self, member: Member[R]) -> Run[R]: ...
 
     @overload
     def member(self, member: str) -> Run[Any]: ...

@@ -2,7 +2,7 @@
 
 from functools import cache
 from string import ascii_letters
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -79,9 +79,6 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     def identity(self) -> str:
         """The record's id within its kind: the part of the key after ``<kind>/``."""
         raise AssertionError
-
-
-AnyRecord = TypeVar("AnyRecord", bound=Record)
 
 
 encode_record = msgspec.msgpack.Encoder().encode

@@ -9,7 +9,6 @@ of these positions, not on the total number of queues.
 
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, index_scope
@@ -91,7 +90,7 @@ class QueueMatcher:
             return None
         return index_scope(self.namespace, self.lanes[0])
 
-    def serves(self, scope: str, requirements: Mapping[str, Collection[str]] = MappingProxyType({})) -> bool:
+    def serves(self, scope: str, requirements: Mapping[str, Collection[str]] = frozendict()) -> bool:
         """Return whether the worker can run the executions in a queue.
 
         Args:

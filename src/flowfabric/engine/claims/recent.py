@@ -1,12 +1,7 @@
 """Bounded maps that keep their most recently used entries."""
 
-from typing import TypeVar
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-def remember(entries: dict[K, V], key: K, value: V, size_max: int) -> None:
+def remember[K, V](entries: dict[K, V], key: K, value: V, size_max: int) -> None:
     """Insert an entry as the newest, and evict the oldest if there are too many."""
     entries.pop(key, None)
     entries[key] = value

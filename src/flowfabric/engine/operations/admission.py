@@ -9,7 +9,7 @@ cost.
 
 import logging
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.base import Command
@@ -30,7 +30,6 @@ lazy from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.engine")
 
-R = TypeVar("R")
 
 NO_HEADROOM: Final = (
     errors.BudgetExceeded,
@@ -152,7 +151,7 @@ def _admission_check(refusal: object) -> CheckAdmissionArgs:
     )
 
 
-async def decide_admitted(engine: Context, command: Command[R], envelope: Envelope) -> R:
+async def decide_admitted[R](engine: Context, command: Command[R], envelope: Envelope) -> R:
     """Execute a command that claims or reserves one execution, requesting its quota admission if needed.
 
     Raises one of the ``NO_HEADROOM`` errors if the execution's budget or quota does not allow it to run.

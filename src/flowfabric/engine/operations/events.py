@@ -8,7 +8,7 @@
 
 import asyncio
 from collections import deque
-from typing import Any, Final, Generic, Protocol, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Protocol, Self, TypedDict, Unpack
 
 import msgspec
 from msgspec.structs import replace
@@ -43,8 +43,6 @@ lazy from flowfabric.core.work import Envelope
 lazy from flowfabric.engine.context import Context
 lazy from flowfabric.engine.notifications.notifier import Notifier
 
-E = TypeVar("E", bound=FeedEvent, covariant=True)
-
 RESULT_OF_EFFECT: Final = {
     SignalEffect.RESUME_CONDITION_SATISFIED: SignalResult.SATISFIED,
     SignalEffect.APPENDED_TO_WAITPOINT: SignalResult.APPENDED,
@@ -75,7 +73,7 @@ class EventSource(EntryPoint, Protocol):
     notifier: Notifier
 
 
-class Feed(Generic[E]):
+class Feed[E: FeedEvent]:
     """A live stream of events, to be iterated with ``async for``.
 
     The feed starts when it is entered with ``async with``, or otherwise when the first event is requested.

@@ -9,7 +9,7 @@ import heapq
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from itertools import product
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -35,7 +35,6 @@ from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.outlines import Outline, outline_type
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
-    AnyRecord,
     Execution,
     Flow,
     FlowMember,
@@ -63,9 +62,6 @@ Scope = tuple[str, str]
 Group = tuple[str, str]
 """A namespace and one of its lanes."""
 
-P = TypeVar("P", str, Row)
-"""A position in a scan: a key or an index row."""
-T = TypeVar("T")
 
 SCOPES_PER_READ: Final = 1_000
 ROWS_PER_READ: Final = 1_000
@@ -112,13 +108,15 @@ async def load_records(store: RecordStore, keys: list[str]) -> list[Record | Non
     return [records[key] for key in keys]
 
 
-async def load_all(store: RecordStore, kind: type[AnyRecord], identities: Iterable[str]) -> list[AnyRecord]:
+async def load_all[AnyRecord: Record](
+    store: RecordStore, kind: type[AnyRecord], identities: Iterable[str]
+) -> list[AnyRecord]:
     """Load the records of one type with these identities, in order, skipping missing ones."""
     records = await load_records(store, [key_for(kind, identity) for identity in identities])
     return [record for record in records if isinstance(record, kind)]
 
 
-async def load_many(
+async def load_many[T](
     store: RecordStore, kind: type[Record], identities: Iterable[str], shape: type[T], containing: bytes = b""
 ) -> list[T]:
     """Load the records of a scan, each once and in any order, skipping missing ones.
@@ -136,7 +134,9 @@ async def load_many(
     return cast("list[T]", await load_all(store, kind, wanted))
 
 
-async def load_one(store: RecordStore, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
+async def load_one[AnyRecord: Record](
+    store: RecordStore, kind: type[AnyRecord], identity: str
+) -> AnyRecord | None:
     """Load one record, or return None if it does not exist."""
     return next(iter(await load_all(store, kind, [identity])), None)
 
@@ -407,7 +407,7 @@ def _expired_lease(execution: Execution, now: int) -> ExpiredLeaseEntry | None:
     )
 
 
-async def fill_page(
+async def fill_page[P: (str, Row), T](
     read: Callable[[P | None, int], Awaitable[list[P]]],
     keep: Callable[[list[P]], Awaitable[list[T]]],
     after: P | None,
@@ -466,7 +466,7 @@ def merged(
     return read
 
 
-async def newest_records(
+async def newest_records[AnyRecord: Record](
     engine: Context,
     index: str,
     record_type: type[AnyRecord],

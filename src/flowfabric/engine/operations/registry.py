@@ -5,14 +5,11 @@ predicate is false for the command.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 lazy from flowfabric.contracts.base import Command
 lazy from flowfabric.core.work import Envelope
 lazy from flowfabric.engine.context import Context
-
-C = TypeVar("C")
-R = TypeVar("R")
 
 type OperationFunction[C, R] = Callable[[Context, C, Envelope], Awaitable[R]]
 
@@ -35,7 +32,7 @@ def operation_for(command: Command[Any]) -> OperationFunction[Any, Any] | None:
     return registered.function
 
 
-def operation(
+def operation[C, R](
     command_type: type[C], *, applies: Callable[[C], bool] | None = None
 ) -> Callable[[OperationFunction[C, R]], OperationFunction[C, R]]:
     """Register a coroutine function that receives the engine, the validated command and its envelope."""
@@ -48,7 +45,7 @@ def operation(
     return register
 
 
-async def decide_one(engine: Context, command: Command[R], envelope: Envelope) -> R:
+async def decide_one[R](engine: Context, command: Command[R], envelope: Envelope) -> R:
     """Run a command's rule, bypassing its operation, and raise any refusal."""
     results: list[R | Exception] = await engine.decide([(command, envelope)])
     return unwrap(results[0])
@@ -60,7 +57,7 @@ async def execute_all(engine: Context, commands: Sequence[Command[Any]], actor: 
         unwrap(result)
 
 
-def unwrap(result: R | Exception) -> R:
+def unwrap[R](result: R | Exception) -> R:
     """Return a result, or raise it if it is an exception."""
     if isinstance(result, Exception):
         raise result

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -33,13 +33,11 @@ from flowfabric.engine.operations.submissions import bind_key, create_once, find
 from flowfabric.stores.base import Store
 lazy from flowfabric.engine.context import Context
 
-R = TypeVar("R")
-
 _OUTAGES: Final = errors.StoreUnreachable, errors.StoreTimeout
 type _Requests = Sequence[tuple[Command[Any], Envelope]]
 
 
-def with_series(requests: Iterable[tuple[Command[R], Envelope]]) -> list[tuple[Command[R], Envelope]]:
+def with_series[R](requests: Iterable[tuple[Command[R], Envelope]]) -> list[tuple[Command[R], Envelope]]:
     """Give each stretch of submissions with ascending ids a ``Series``."""
     marked: list[tuple[Command[Any], Envelope]] = []
     series, previous_id = None, ""

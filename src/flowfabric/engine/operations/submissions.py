@@ -12,7 +12,7 @@ shards, the executions that have the key are therefore looked up first.
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -38,8 +38,6 @@ from flowfabric.engine.operations.registry import operation, unwrap
 lazy from flowfabric.engine.context import Context
 lazy from flowfabric.stores.base import Store
 
-R = TypeVar("R")
-
 TRIES_MAX: Final = 3
 """The maximum number of tries at reserving an idempotency key and creating its execution.
 
@@ -54,7 +52,7 @@ _SPREAD_KEYS: Final = tuple(key_for(Execution, f"{{fp:{number}}}:") for number i
 class Decider(Protocol):
     """The parts of an engine that ``create_once`` and ``with_overlaps`` use."""
 
-    async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
+    async def execute[R](self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command and return its outcome."""
 
     async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:

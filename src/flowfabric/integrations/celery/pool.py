@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import exceptions
 
@@ -17,8 +17,6 @@ from flowfabric.task.processes import ProcessPool
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.threads import ThreadPool
 from flowfabric.worker.executor import THREAD_PREFIX, THREADS_PER_RUN
-
-R = TypeVar("R")
 
 
 class Pool:
@@ -70,7 +68,7 @@ class Pool:
         self._chores.close(waits=False, cancels=True)
         await self.processes.retire()
 
-    async def chore(self, function: Callable[..., R], *args: Any) -> R:
+    async def chore[R](self, function: Callable[..., R], *args: Any) -> R:
         """Call Celery's code in a thread, as its worker's main process would. It may block."""
 
         def call() -> R:

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils import timezone
@@ -19,9 +19,6 @@ from flowfabric.task.calls.database_steps import (
     needs_transactions,
 )
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 # The statements do not use the model, so that they work without the app in `INSTALLED_APPS`.
 _INSERT = f"INSERT INTO {TABLE} (step_key, created_at) VALUES (%s, %s)"  # noqa: S608 - the name is a constant
 _SELECT = f"SELECT result FROM {TABLE} WHERE step_key = %s"  # noqa: S608
@@ -31,7 +28,9 @@ _CURRENT_SETTINGS = ", ".join(READ_SETTINGS)
 _SET_LOCALLY = "SELECT " + ", ".join(f"set_config('{name}', %s, true)" for name in SETTINGS)
 
 
-def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
+def once[**P, R](
+    task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAULT_DB_ALIAS
+) -> Callable[P, R]:
     """Return a step function whose database writes are committed exactly once, even after a crash.
 
     Call it inside a step, as ``once(task, extend)(user)``, and in an async step through

@@ -2,7 +2,7 @@
 
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Never, TypeVar, Unpack, overload
+from typing import Any, Final, Never, Unpack, overload
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
@@ -25,8 +25,6 @@ lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, 
 
 # ruff: noqa: SLF001 - a pending run is completed here, once its transaction has committed
 
-R = TypeVar("R")
-In = TypeVar("In")
 
 _NEVER_COMMITS: Final = (
     "The run was submitted in the transaction that wraps this test, which never commits, so it does not "
@@ -35,7 +33,7 @@ _NEVER_COMMITS: Final = (
 
 
 @overload
-def submit(
+def submit[R](
     handler: NeedsNoInput[R],
     input: None = None,
     *,
@@ -45,7 +43,7 @@ def submit(
 
 
 @overload
-def submit(
+def submit[In, R](
     handler: TakesTaskAndInput[In, R],
     input: Input[In],
     *,
@@ -55,7 +53,7 @@ def submit(
 
 
 @overload
-def submit(
+def submit[In, R](
     handler: TakesInput[In, R],
     input: Input[In],
     *,
@@ -65,7 +63,7 @@ def submit(
 
 
 @overload
-def submit(
+def submit[R](
     handler: Handler[..., R], input: Arguments, *, backend: str = "default", **options: Unpack[SubmitOptions]
 ) -> sync.Run[R]: ...
 
@@ -128,7 +126,7 @@ def submit(  # type: ignore[misc]
 
 
 @overload
-async def asubmit(
+async def asubmit[R](
     handler: NeedsNoInput[R],
     input: None = None,
     *,
@@ -138,7 +136,7 @@ async def asubmit(
 
 
 @overload
-async def asubmit(
+async def asubmit[In, R](
     handler: TakesTaskAndInput[In, R],
     input: Input[In],
     *,
@@ -148,7 +146,7 @@ async def asubmit(
 
 
 @overload
-async def asubmit(
+async def asubmit[In, R](
     handler: TakesInput[In, R],
     input: Input[In],
     *,
@@ -158,7 +156,7 @@ async def asubmit(
 
 
 @overload
-async def asubmit(
+async def asubmit[R](
     handler: Handler[..., R], input: Arguments, *, backend: str = "default", **options: Unpack[SubmitOptions]
 ) -> Run[R]: ...
 
@@ -220,7 +218,7 @@ def _uncommitted_names(database: str) -> set[str]:
     return uncommitted.setdefault(test, Uncommitted(set(), lambda: test in blocks, _NEVER_COMMITS)).names
 
 
-class _PendingRun(Run[R]):
+class _PendingRun[R](Run[R]):
     """A run whose submission waits for a commit."""
 
     _proposed_id = ""

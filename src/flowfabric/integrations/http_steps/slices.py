@@ -3,14 +3,12 @@
 import asyncio
 import zlib
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 SLICE_BYTES: Final = 128 * 1024
 
 
-async def in_slices(consume: Callable[[memoryview], T], data: bytes | memoryview) -> list[T]:
+async def in_slices[T](consume: Callable[[memoryview], T], data: bytes | memoryview) -> list[T]:
     """Pass data to a function slice by slice. Unlike a thread, this keeps the handler's order of events."""
     view, results = memoryview(data), []
     for start in range(0, len(view), SLICE_BYTES):

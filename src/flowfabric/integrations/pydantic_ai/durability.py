@@ -7,7 +7,7 @@ from collections.abc import AsyncIterable, Mapping
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai.agent import EventStreamHandler
@@ -46,13 +46,11 @@ from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.integration import Integration, beside_paid_calls
 
-T = TypeVar("T")
-
 _running_calls: Final[ContextVar[list[Join]]] = ContextVar("flowfabric_tool_calls")
 """The tool calls in progress in the current agent run."""
 
 
-async def run_agent(
+async def run_agent[T](
     task: Task | SyncTask,
     agent: Agent[Any, T],
     prompt: Any = None,

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from inspect import currentframe, getclosurevars, isroutine
 from types import GenericAlias
-from typing import Any, Generic, TypeVar, Union
+from typing import Any, Union
 
 from pydantic import ValidationError
 from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, TextOutput, ToolOutput
@@ -29,13 +29,11 @@ from flowfabric.task.integration import is_recordable, return_type
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
-T = TypeVar("T")
-
 log = logging.getLogger("flowfabric.worker")
 
 
 @dataclass
-class _WithUsage(Generic[T]):
+class _WithUsage[T]:
     """The result of a step that has added to the agent's usage."""
 
     outputs: T

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from pydantic_ai import RunContext
 from pydantic_ai.capabilities import FileUnderstanding
@@ -43,9 +43,6 @@ from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
 from flowfabric.task.integration import Integration, PaidCall, set_purpose
 from flowfabric.util.blocks import transparent_context
 
-P = TypeVar("P")
-W = TypeVar("W")
-R = TypeVar("R")
 _Request = Callable[[], Awaitable[Any]]
 
 REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
@@ -81,7 +78,7 @@ _params: Final[ContextVar[Any]] = ContextVar("flowfabric_operation")
 class StepBackend(JournalCallableOperationBackend[None]):
     """The backend that runs each of Pydantic AI's durable operations as a step."""
 
-    def bind(self, operation: DurableOperation[P, W, R]) -> BoundDurableOperation[P, W, R]:
+    def bind[P, W, R](self, operation: DurableOperation[P, W, R]) -> BoundDurableOperation[P, W, R]:
         """Bind an operation so that it is journalled in the branch of its tool call, if it has one."""
         return _InToolCall(super().bind(operation))
 
@@ -135,7 +132,7 @@ class StepBackend(JournalCallableOperationBackend[None]):
 
 
 @dataclass
-class _InToolCall(Generic[P, W, R]):
+class _InToolCall[P, W, R]:
     bound: BoundDurableOperation[P, W, R]
 
     @property

@@ -12,10 +12,10 @@ from typing import Any, Final, TypeAlias
 
 Changes: TypeAlias = dict[ContextVar[Any], Any]
 
-THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
+THREADS_INHERIT_CONTEXT: Final = bool(sys.flags.thread_inherit_context)
 """Whether a new thread starts with a copy of its creator's context, as in free-threaded Python."""
 
-_UNSET: Final = object()
+_UNSET = sentinel("_UNSET")
 _probe: Final[ContextVar[bool]] = ContextVar("flowfabric_context_probe")
 
 

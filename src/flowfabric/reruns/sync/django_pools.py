@@ -13,12 +13,10 @@ import threading
 import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric.frameworks.django import is_django_ready
 from flowfabric.reruns.branches import active_branch
-
-T = TypeVar("T")
 
 POLL_S: Final = 0.05
 """How often a waiting thread checks whether other threads are waiting for its connection's pool."""
@@ -85,7 +83,7 @@ def held_pools() -> list[WatchedPool]:
     return pools
 
 
-def wait_holding(pools: list[WatchedPool], run: object, inbox: SimpleQueue[T]) -> T:
+def wait_holding[T](pools: list[WatchedPool], run: object, inbox: SimpleQueue[T]) -> T:
     """Wait for an item, and meanwhile keep this thread's connections from starving other threads."""
     for pool in pools:
         pool.count_holders(1)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from flowfabric.errors import InvalidInput
 from flowfabric.frameworks.django import (
@@ -39,8 +39,6 @@ from flowfabric.reruns.sync.crashed_threads import drop_connections
 from flowfabric.reruns.sync.django_pools import held_pools, wait_holding
 lazy from flowfabric.util.threads import ThreadPool
 
-R = TypeVar("R")
-
 _Outcome = tuple[Any, BaseException | None]
 _SharedOutcome = tuple[_Outcome, Changes, Locale | None]
 
@@ -49,7 +47,7 @@ _handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.Cont
 )
 
 
-async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
+async def run_in_thread[R](function: Callable[..., R], *args: Any, name: str) -> R:
     """Call a function in a new thread and return its result. Cancellation leaves the thread running.
 
     Raises:
@@ -60,7 +58,7 @@ async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
     return result
 
 
-async def run_in_pool(pool: ThreadPool, function: Callable[..., R], *args: Any) -> R:
+async def run_in_pool[R](pool: ThreadPool, function: Callable[..., R], *args: Any) -> R:
     """Like ``run_in_thread``, but reuse a thread. That is only for code which keeps no thread-local state."""
     job, finished = _job(isolated_context(), call_and_close, _in_current_locale(function), *args)
     pool.start(job)
@@ -117,7 +115,7 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
     return _result(finished.result())
 
 
-async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
+async def uninterrupted[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """Run a coroutine to completion in its own task, ignoring any cancellation of the caller."""
     future = asyncio.ensure_future(coroutine)
     while not future.done():
@@ -126,7 +124,7 @@ async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
     return future.result()
 
 
-async def _despite_cancellation(future: asyncio.Future[R]) -> R:
+async def _despite_cancellation[R](future: asyncio.Future[R]) -> R:
     """Wait for a thread, whose activity is tracked separately, ignoring any cancellation of the caller."""
     while not future.done():
         ended = Join()
@@ -157,7 +155,7 @@ class CallingThread:
             self._branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
         self._branch.exception, self._branch.calling_thread = sys.exception(), self._ident
 
-    def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
+    def call[R](self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
         """Run an async call in the event loop as part of this thread's branch, and return its result."""
         pools = held_pools()
         self._run.loop.call_soon_threadsafe(self._start, make, active_locale())
@@ -367,7 +365,7 @@ def _count_as_running(finished: asyncio.Future[_Outcome]) -> None:
         finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
 
 
-def _in_current_locale(function: Callable[..., R]) -> Callable[..., R]:
+def _in_current_locale[R](function: Callable[..., R]) -> Callable[..., R]:
     if (locale := active_locale()) is None:
         return function
 

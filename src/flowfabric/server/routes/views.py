@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import reduce
 from operator import or_
 from types import NoneType
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec.structs import FieldInfo, replace
@@ -65,8 +65,6 @@ from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.routes.live import LOG_QUERY, events_command
 from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route, text, whole_number
-
-T = TypeVar("T")
 
 _BEFORE_DOTTED_KEY: Final = re.compile(r",(?=\w+\.[\w.-]+=)")
 _BEFORE_ANY_KEY: Final = re.compile(r",(?=[\w.-]+=)")
@@ -197,7 +195,7 @@ def _tags(parameter: str | None) -> dict[str, str]:
     return tags
 
 
-def convert_fields(kind: type[T], fields: dict[str, Any], *, strict: bool = True) -> T:
+def convert_fields[T](kind: type[T], fields: dict[str, Any], *, strict: bool = True) -> T:
     """Convert a dictionary to a command or document of type ``kind``.
 
     Raises:

@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, cached_property
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, quote_plus, unquote
 
 import jinja2
@@ -32,8 +32,6 @@ from flowfabric.server.ui.tags import original_of, shown_tags, with_tag
 from flowfabric.server.ui.times import zoned, zoned_phrase
 from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.util.version import installed_version
-
-R = TypeVar("R")
 
 FLASH_COOKIE: Final = "flowfabric_said"
 FLASH_S: Final = 10
@@ -113,16 +111,16 @@ class PageRequest(ApiRequest):
         """Return whether the user's roles allow an operation. Templates use this to hide buttons."""
         return self.principal.may(roles_for(operation))
 
-    async def execute(self, command: Command[R]) -> R:
+    async def execute[R](self, command: Command[R]) -> R:
         """Execute a command, requiring the same roles as the HTTP API."""
         self.principal.require(roles_for(operation_name(type(command))))
         return await super().execute(command)
 
-    async def execute_many(self, commands: Sequence[Command[R]]) -> list[R | BaseException]:
+    async def execute_many[R](self, commands: Sequence[Command[R]]) -> list[R | BaseException]:
         """Execute commands together, and return a result or an exception for each."""
         return await asyncio.gather(*map(self.execute, commands), return_exceptions=True)
 
-    async def read(self, command: Command[R | None]) -> R:
+    async def read[R](self, command: Command[R | None]) -> R:
         """Execute a read command and return its result, raising a 404 error if the result is None.
 
         Results are cached for this request, so that all parts of a page, which are read concurrently, show
@@ -136,7 +134,7 @@ class PageRequest(ApiRequest):
             raise refused(404, MISSING)
         return outcome
 
-    def act(
+    def act[R](
         self, command: Command[R], flash: FlashMessage | Callable[[R], FlashMessage]
     ) -> Callable[[str], Awaitable[FlashMessage]]:
         """Return a ``Dialog.act`` function that executes ``command`` with the user's reason."""

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 
@@ -41,8 +41,6 @@ from flowfabric.stores.sqlite.preflight import OpenFile, Settings
 from flowfabric.stores.sqlite.schema import MIGRATIONS
 from flowfabric.stores.tables import writes_of
 lazy from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
-
-R = TypeVar("R")
 
 WAL_PAGES_MAX: Final = 4_000
 """The size of the write-ahead log, in pages, above which it is checkpointed (16 MiB)."""
@@ -331,11 +329,11 @@ class SqliteStore(PackedLog):
             self._notices.receive(notice)
         return True
 
-    async def _read(self, read: Callable[[Connection], R]) -> R:
+    async def _read[R](self, read: Callable[[Connection], R]) -> R:
         """Run a read on the event loop's thread, preferring the write connection for its warm cache."""
         return await self._retry_if_busy(lambda: read(self._idle_connection()))
 
-    async def _read_in_thread(self, read: Callable[[Connection], R]) -> R:
+    async def _read_in_thread[R](self, read: Callable[[Connection], R]) -> R:
         """Run a potentially long read in a thread, so that it does not block the event loop."""
         scan_reader = self._open_file().scan_reader
         if scan_reader is None:
@@ -417,7 +415,7 @@ class SqliteStore(PackedLog):
         """Shift the store's clock, persistently. Used only by tests."""
         await self._transact(lambda connection: records.set_clock_offset(connection, offset_ms))
 
-    async def _transact(self, write: Callable[[Connection], R]) -> R:
+    async def _transact[R](self, write: Callable[[Connection], R]) -> R:
         """Run ``write`` in a write transaction and return its result."""
         if self._file is not None and self._file.is_earlier_format:
             raise needs_upgrade(self.path)
@@ -464,7 +462,7 @@ class SqliteStore(PackedLog):
         self._committing = False
         self._lock.release()
 
-    async def _retry_if_busy(self, action: Callable[[], R]) -> R:
+    async def _retry_if_busy[R](self, action: Callable[[], R]) -> R:
         """Call ``action``, retrying with backoff while another process holds the database lock."""
         deadline, pause_s = 0.0, 0.002
         while True:
@@ -488,7 +486,7 @@ class SqliteStore(PackedLog):
         )
 
 
-def _submit(thread: ThreadPoolExecutor, action: Callable[[], R]) -> Future[R]:
+def _submit[R](thread: ThreadPoolExecutor, action: Callable[[], R]) -> Future[R]:
     """Run ``action`` in the executor's thread, or in the calling thread if the executor is shut down.
 
     Python shuts executors down before it runs ``atexit`` functions.

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric import errors
 from flowfabric.stores.connection_faults import (
@@ -24,7 +24,6 @@ from flowfabric.stores.valkey.errors import checked, connection_error, denies_wr
 from flowfabric.stores.valkey.settings import Settings
 
 Address = tuple[str, int]
-R = TypeVar("R")
 
 _ABOUT_THE_SERVER: Final = ("INFO", "CONFIG", "FUNCTION")
 
@@ -219,7 +218,7 @@ class _LazyConnection:
         return self._connecting is None and (self._connection is None or self._connection.closed)
 
 
-async def shared(task: asyncio.Task[R]) -> R:
+async def shared[R](task: asyncio.Task[R]) -> R:
     """Await a task that has other waiters, without cancelling it if the caller is cancelled.
 
     Raises:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Coroutine
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from flowfabric import errors
 from flowfabric.client.runs import Run
@@ -29,8 +29,6 @@ from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import leaves
 from flowfabric.task.runtime import Runtime
 from flowfabric.util.arguments import milliseconds
-
-T = TypeVar("T")
 
 
 def submit_child(
@@ -68,7 +66,7 @@ async def _submit_overlapping(
     return run
 
 
-class ChildRun(Run[T]):
+class ChildRun[T](Run[T]):
     """A parent's handle to its child execution.
 
     Waiting for the child frees the parent's worker, and the wait survives crashes.

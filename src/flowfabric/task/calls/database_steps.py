@@ -8,7 +8,7 @@ read its result.
 import functools
 import logging
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric.codec import Undecodable
 from flowfabric.core.journal.contract import type_misfit
@@ -21,8 +21,6 @@ from flowfabric.task.calls.database_codecs import RowCodecs, Wait
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.leases.lease import Stop
 from flowfabric.util.blocks import transparent_context
-
-F = TypeVar("F", bound="Callable[..., Any]")
 
 TABLE: Final = "flowfabric_step"
 SETTINGS: Final = ("search_path", "role")
@@ -62,7 +60,7 @@ class DatabaseStep:
         codecs = self._runtime.leased.engine.codecs
         self._codecs = None if codecs is None else RowCodecs(codecs, self._runtime.run.loop, wait)
 
-    def wrap(self, wrapper: F) -> F:
+    def wrap[F: Callable[..., Any]](self, wrapper: F) -> F:
         """Give a wrapper the function's name and return type, by which a step decodes its result."""
         functools.update_wrapper(wrapper, self._function, updated=())
         wrapper.__name__, wrapper.__annotations__ = self._name, {"return": self._returns}

@@ -2,7 +2,7 @@
 
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -19,7 +19,6 @@ from flowfabric.task.listeners import is_handler
 from flowfabric.task.runtime import Runtime
 
 # A restart fits the handler's result type. Checkers infer nothing from `-> None`, hence the default.
-Result = TypeVar("Result", default=None)
 
 STEP: Final = "task.restart"
 NOT_RETURNED: Final = "The handler has not returned the value of task.restart. Put `return` before the call."

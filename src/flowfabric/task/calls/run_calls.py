@@ -17,7 +17,7 @@ import hashlib
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -49,8 +49,6 @@ from flowfabric.task.journal.waits import Wait
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.runtime import Runtime
 lazy from flowfabric.core.registry import result_type_of
-
-T = TypeVar("T")
 
 PART_BYTES: Final = JOURNAL_BYTES_MAX - 4_096
 
@@ -99,7 +97,7 @@ class JournalledCalls:
         """The handler's journal."""
         return self._runtime.journal
 
-    async def call(
+    async def call[T](
         self,
         sender: Sender,
         name: CallName,
@@ -160,7 +158,7 @@ class JournalledCalls:
         """Take note of another run's decoded result, which the handler is about to receive."""
         self._runtime.matcher.note_received(value, kind)
 
-    async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
+    async def send[T](self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Journal a call that consists of a single command; see ``call``."""
         returns = result_type_of(type(command))
         return await self.call(
@@ -234,7 +232,7 @@ class JournalledCalls:
             await self._record(journal_key, role, ended.unwrap(), ended_at)
             return ended.value
 
-    def block(self, make: Callable[[], Awaitable[T]]) -> T:
+    def block[T](self, make: Callable[[], Awaitable[T]]) -> T:
         """Await ``make()`` in the worker's event loop, blocking the calling thread until it returns."""
         return self._runtime.call_from_thread(lambda _: make())
 
@@ -319,7 +317,7 @@ class JournalledCalls:
         is_old_replay = is_old and compensations.replaying() is not None
         return is_old_replay and compensations.has_unreached
 
-    async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
+    async def _from_other_loop[T](self, make: Callable[[], Awaitable[T]]) -> T:
         """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler.
 
         If that loop has other tasks or timers, a wait stays on the worker, since leaving would repeat them.
@@ -411,12 +409,12 @@ class RepeatableSender(Sender):
         )
         self._count = 0
 
-    def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
+    def execute[T](self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
         """Execute a command. The call's n-th command has the same request id in every run."""
         self._count += 1
         return self._send(command, namespace or self.namespace, f"{self.uuid()}-{self._count}")
 
-    async def _send(self, command: Command[T], namespace: str, request_id: str) -> T:
+    async def _send[T](self, command: Command[T], namespace: str, request_id: str) -> T:
         engine, was_ending = self.engine(), self._leased.lease.is_interrupted
         try:
             return await self._leased.persist(
@@ -428,7 +426,7 @@ class RepeatableSender(Sender):
                 raise LeaseLostInterrupt("the lease was released or lost during this call") from error
             raise
 
-    async def execute_many(self, commands: Sequence[Command[T]]) -> list[T | Exception]:
+    async def execute_many[T](self, commands: Sequence[Command[T]]) -> list[T | Exception]:
         """Execute a batch of commands. Those that fail because of an outage are retried one by one."""
         try:
             outcomes = await self.engine().execute_many(

@@ -4,7 +4,7 @@ import asyncio
 import functools
 import hashlib
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -32,8 +32,6 @@ from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.runtime import Runtime
-
-R = TypeVar("R")
 
 
 async def report_usage(
@@ -186,7 +184,7 @@ async def _count(
     key_in_lease = _usage_key(runtime, journal_key, fence.lease_epoch)
     dedup_key = key_in_lease if is_again else _usage_key(runtime, journal_key, None)
 
-    async def send(command: Command[R], *, is_finished_work: bool) -> R:
+    async def send[R](command: Command[R], *, is_finished_work: bool) -> R:
         if is_late:
             return await leased.persist(
                 lambda request_id: leased.engine.execute(

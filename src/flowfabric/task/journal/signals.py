@@ -1,7 +1,7 @@
 """The signals that a handler receives, and the waitpoints at which they arrive."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -22,14 +22,12 @@ from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask
 
-Payload = TypeVar("Payload", default=Any)
-
 
 class SignalTimeout(TimeoutError):
     """The awaited signal or approval did not arrive in time."""
 
 
-class ReceivedSignal(msgspec.Struct, Generic[Payload], frozen=True, kw_only=True):
+class ReceivedSignal[Payload = Any](msgspec.Struct, frozen=True, kw_only=True):
     """A signal returned by ``Task.wait_for_signal``."""
 
     name: str

@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 
 from msgspec.structs import replace
 
@@ -40,8 +40,6 @@ from flowfabric.task.leases.shields import Shields
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.observability.log_policy import LogPolicy
 lazy from flowfabric.task.leases.outages import Outage
-
-R = TypeVar("R")
 
 LEASE_LOST: Final = (
     errors.StaleLease,
@@ -112,7 +110,7 @@ class LeasedEngine:
         self.has_codecs = engine.codecs is not None
         self.hides_values = engine.codecs is not None and engine.codecs.hides
 
-    async def execute(self, command: Command[R], *, is_finished_work: bool = False) -> R:
+    async def execute[R](self, command: Command[R], *, is_finished_work: bool = False) -> R:
         """Execute a command under the lease, retrying it during an outage; see ``Lease.require_write``.
 
         Raises:
@@ -206,7 +204,7 @@ class LeasedEngine:
         codecs = self.engine.codecs
         return fingerprint if codecs is None else codecs.stored_fingerprint(fingerprint)
 
-    async def _coded(self, call: Callable[[], Awaitable[R]]) -> R:
+    async def _coded[R](self, call: Callable[[], Awaitable[R]]) -> R:
         pause_s = CODEC_PAUSE_S
         while True:
             try:
@@ -229,11 +227,11 @@ class LeasedEngine:
         except Undecodable as error:
             self.hold_back(str(error))
 
-    async def execute_unfenced(self, command: Command[R]) -> R:
+    async def execute_unfenced[R](self, command: Command[R]) -> R:
         """Execute a command that needs no lease. The command is not retried once the handler is ending."""
         return await self.persist(self._sender_of(command))
 
-    async def report(self, command: Command[R]) -> R:
+    async def report[R](self, command: Command[R]) -> R:
         """Send a finished handler's outcome, retrying until the store answers or the lease is lost.
 
         Raises:
@@ -301,7 +299,7 @@ class LeasedEngine:
         """Return whether this handler retries calls to ``engine`` in an outage; see ``OutageGuard``."""
         return engine is self.engine and (self.lease.is_open or self.lease.stop_reason is not None)
 
-    def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
+    def repeat[R](self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """Retry a call until the store's outage is over.
 
         The outage's error is raised only if the caller is an asyncio task that has outlived its handler.
@@ -326,14 +324,14 @@ class LeasedEngine:
 
         return self._outage.outlast(send, should_repeat)
 
-    def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
+    def persist[R](self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
         """Retry a call while it fails with a transient error.
 
         If the lease is gone or the handler was stopped, raise the error instead.
         """
         return self._outage.outlast(send, self._should_repeat, request_id)
 
-    def _sender_of(self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
+    def _sender_of[R](self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
         def send(request_id: str) -> Awaitable[R]:
             lease = self.lease
             if (lease.logs or lease.has_outdated_steps) and hasattr(command, "fence"):
@@ -342,7 +340,7 @@ class LeasedEngine:
 
         return send
 
-    async def _send_with_reports(self, command: Command[R], request_id: str, lease: Lease) -> R:
+    async def _send_with_reports[R](self, command: Command[R], request_id: str, lease: Lease) -> R:
         """Send a command in one batch with the unsent log records, and the end of reported steps."""
         is_last, logs, appending = lease.phase is Phase.RELEASING or not lease.is_open, lease.logs, None
         if logs and (is_last or not self._is_sending_logs):

@@ -9,13 +9,11 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.outages import QUIET_S, is_full_for_all
-
-R = TypeVar("R")
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -63,7 +61,7 @@ class Outage:
             self._is_logged = False
             log.warning("the store is back after %.1f s", time.monotonic() - self._since)
 
-    async def outlast(
+    async def outlast[R](
         self,
         send: Callable[[str], Awaitable[R]],
         should_repeat: Callable[[Exception, float], bool],

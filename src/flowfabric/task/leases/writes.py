@@ -1,6 +1,6 @@
 """The worker's count of the writes under a lease, by which the store detects that a failover has lost one."""
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -21,8 +21,6 @@ from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs, SuspendExecutionArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.lease_writes import with_write
-
-C = TypeVar("C", bound="Command[Any]")
 
 NUMBERED: Final = frozenset(
     {
@@ -65,7 +63,7 @@ class WriteCount:
         self._open: dict[int, None] = {}
         """The numbers of the writes that wait for an answer, oldest first."""
 
-    def begin(self, command: C) -> tuple[C, FenceWrites | None]:
+    def begin[C: Command[Any]](self, command: C) -> tuple[C, FenceWrites | None]:
         """Return the command as it is to be sent, and the write to pass to ``end`` if it is numbered."""
         if type(command) not in NUMBERED:
             return self.checking(command), None
@@ -94,7 +92,7 @@ class WriteCount:
             if self._entry is write.entry:
                 self._entry = None
 
-    def checking(self, command: C) -> C:
+    def checking[C: Command[Any]](self, command: C) -> C:
         """Return the command with the acknowledged writes in its fence. Any thread may call this."""
         entry = self._entry  # Read first, because ``end`` drops it only after adding a number.
         if entry is None and not self._acknowledged:
@@ -105,7 +103,7 @@ class WriteCount:
         return _with_writes(command, FenceWrites(acknowledged=self._acknowledged, entry=entry))
 
 
-def _with_writes(command: C, writes: FenceWrites) -> C:
+def _with_writes[C: Command[Any]](command: C, writes: FenceWrites) -> C:
     if type(command) in WITH_FENCE_PARTS:
         return replace(command, writes=writes)
     fenced: Any = command

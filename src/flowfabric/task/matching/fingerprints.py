@@ -8,7 +8,6 @@ import dis
 import functools
 import hashlib
 import inspect
-import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -184,11 +183,9 @@ def _identity(function: Any, depth: int = _DEPTH_MAX) -> list[Any]:
 def _constants_of(code: CodeType) -> list[Any]:
     """Return a function's scalar constants. Python 3.15 keeps some, such as ``True``, in instructions."""
     constants = list(code.co_consts)
-    # Python 3.14 does so with small integers, but its released journals have digests without them.
-    if sys.version_info >= (3, 15):  # noqa: UP036 - the tests under Wine run on 3.14
-        loaded = [one.argval for one in dis.get_instructions(code) if one.opname in _CONSTANT_LOADS]
-        if {id(one) for one in loaded if type(one) in _SCALARS} - set(map(id, constants)):
-            constants = loaded
+    loaded = [one.argval for one in dis.get_instructions(code) if one.opname in _CONSTANT_LOADS]
+    if {id(one) for one in loaded if type(one) in _SCALARS} - set(map(id, constants)):
+        constants = loaded
     return [one for one in constants if type(one) in _SCALARS]
 
 

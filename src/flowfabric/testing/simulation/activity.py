@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.reads import ReadExecCoreFieldsArgs, ServerTimeArgs
@@ -15,8 +15,6 @@ from flowfabric.core.topics import ended_topic, execution_topic, flow_topic
 from flowfabric.testing.simulation.crashes import SimulatedWorker, current_worker, freeze_if_dead
 lazy from flowfabric.engine.layers import EntryPoint
 lazy from flowfabric.engine.notifications.notifier import Notifier, Subscription, Waker
-
-R = TypeVar("R")
 
 _RUN_TOPICS: Final = (ended_topic(""), execution_topic(""), flow_topic(""))
 
@@ -187,17 +185,17 @@ class _ActivityLayer:
         self._inner = inner
         self._activity = activity
 
-    async def execute(self, command: Command[R], **options: Any) -> R:
+    async def execute[R](self, command: Command[R], **options: Any) -> R:
         async def send() -> list[R]:
             return [await self._inner.execute(command, **options)]
 
         [result] = await self._call([command], send)
         return result
 
-    async def execute_many(self, commands: Sequence[Command[R]], **options: Any) -> list[R | Exception]:
+    async def execute_many[R](self, commands: Sequence[Command[R]], **options: Any) -> list[R | Exception]:
         return await self._call(commands, lambda: self._inner.execute_many(commands, **options))
 
-    async def _call(
+    async def _call[R](
         self, commands: Sequence[Command[Any]], send: Callable[[], Awaitable[list[R]]]
     ) -> list[R]:
         if _current_call.get() is not None:

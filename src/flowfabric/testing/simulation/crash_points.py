@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 from flowfabric import errors, sync
 from flowfabric.app import FlowFabric
@@ -23,7 +23,6 @@ lazy from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, 
 
 # ruff: noqa: SLF001 - this module is part of the simulation
 
-In = TypeVar("In")
 
 UNDISTURBED: Final = "undisturbed"
 _VARYING: Final = re.compile(
@@ -58,7 +57,7 @@ def crash_at_each_step(
 
 
 @overload
-def crash_at_each_step(
+def crash_at_each_step[In](
     ff: FlowFabric,
     handler: TakesTaskAndInput[In, Any],
     input: Input[In],
@@ -70,7 +69,7 @@ def crash_at_each_step(
 
 
 @overload
-def crash_at_each_step(
+def crash_at_each_step[In](
     ff: FlowFabric,
     handler: TakesInput[In, Any],
     input: Input[In],
@@ -118,7 +117,7 @@ def crash_at_each_step(
 
 
 @overload
-def crash_at_each_step(
+def crash_at_each_step[In](
     ff: sync.FlowFabric,
     handler: TakesTaskAndInput[In, Any],
     input: Input[In],
@@ -130,7 +129,7 @@ def crash_at_each_step(
 
 
 @overload
-def crash_at_each_step(
+def crash_at_each_step[In](
     ff: sync.FlowFabric,
     handler: TakesInput[In, Any],
     input: Input[In],

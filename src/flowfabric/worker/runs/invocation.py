@@ -8,7 +8,6 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from traceback import clear_frames
-from types import MappingProxyType
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -110,7 +109,7 @@ class Invocation:
     _input: dict[str, Any]
     _given: dict[str, Any]
     """The arguments without the defaults of field specifiers."""
-    _provided: Mapping[str, Any] = MappingProxyType({})
+    _provided: Mapping[str, Any] = frozendict()
     _has_factories = False
     _thread: HandlerThread | None = None
     _has_begun = True

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 from msgspec.structs import replace
 
@@ -30,8 +30,6 @@ from flowfabric.util.user_warnings import MUTED, origin
 from flowfabric.worker.runs.invocation import Invocation, WorkerContext
 from flowfabric.worker.runs.outcomes import Failed, Outcome
 from flowfabric.worker.slots import Slot
-
-R = TypeVar("R")
 
 READS: Final = ("Describe", "Get", "List", "Observe", "Read", "ServerTime")
 """The name prefixes of read-only commands."""
@@ -127,7 +125,7 @@ class RehearsalEngine(LeasedEngine):
 
     mutes_logs = True
 
-    async def execute(self, command: Command[R], *, is_finished_work: bool = False) -> R:
+    async def execute[R](self, command: Command[R], *, is_finished_work: bool = False) -> R:
         self.lease.require_write(is_finished_work=is_finished_work)
         if isinstance(command, (AppendFrameArgs, UpdateProgressArgs)):
             return cast("R", None)
@@ -136,13 +134,13 @@ class RehearsalEngine(LeasedEngine):
             self.lease.end_rehearsal()
         return await super().execute(command)
 
-    async def execute_unfenced(self, command: Command[R]) -> R:
+    async def execute_unfenced[R](self, command: Command[R]) -> R:
         return await self.execute(command)
 
     async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
         return data, encoding  # A codec may write blobs.
 
-    def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
+    def persist[R](self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
         branch = current_branch()
         if branch is None or not branch.run.is_over:
             self.lease.end_rehearsal()

@@ -6,6 +6,8 @@ Workers use ``leases.claim`` instead.
 from collections.abc import Callable, Collection
 from typing import Any
 
+import msgspec
+
 from flowfabric import errors
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.handles import HandleKind
@@ -31,7 +33,7 @@ from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
 from flowfabric.core.journal.journal_formats import claimed_formats, format_to_begin, require_readable
 from flowfabric.core.policies import adopt_policy
-from flowfabric.core.projection import S, project
+from flowfabric.core.projection import project
 from flowfabric.core.records import Attempt, Execution, Lease
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.leases.claim import (
@@ -175,7 +177,9 @@ def _claimant(
     )
 
 
-def _claimed(result_type: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object) -> S:
+def _claimed[S: msgspec.Struct](
+    result_type: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object
+) -> S:
     """Build the result of a successful claim from the execution's new lease and attempt."""
     lease, attempt = execution.lease, current_attempt(execution)
     assert lease is not None

@@ -11,7 +11,6 @@ from flowfabric.contracts.limits import FLOW_NODES_MAX
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.inline_graphs import derive
 from flowfabric.core.records import (
-    AnyRecord,
     Edge,
     Execution,
     Flow,
@@ -19,6 +18,7 @@ from flowfabric.core.records import (
     FlowNode,
     FlowProgress,
     Key,
+    Record,
     flow_identity,
     key_for,
 )
@@ -78,7 +78,7 @@ def progress_of(work: Work, flow: Flow) -> FlowProgress:
     return get_record(work, FlowProgress, flow.identity)
 
 
-def get_record(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord:
+def get_record[AnyRecord: Record](work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord:
     """Return a record that another record refers to. Raise ``StoreCorrupt`` if it is missing."""
     record = work.read(record_type, identity)
     if record is None:
@@ -86,7 +86,9 @@ def get_record(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRe
     return record
 
 
-def get_records(work: Work, record_type: type[AnyRecord], identities: list[str]) -> list[AnyRecord]:
+def get_records[AnyRecord: Record](
+    work: Work, record_type: type[AnyRecord], identities: list[str]
+) -> list[AnyRecord]:
     """Load several referenced records together. Raise ``StoreCorrupt`` if any is missing."""
     pairs = zip(identities, work.read_all(record_type, identities), strict=True)
     return [record or get_record(work, record_type, identity) for identity, record in pairs]
@@ -129,7 +131,7 @@ def restart_retention(work: Work, flow: Flow) -> None:
         work.edit(progress).retention_hold = hold
 
 
-def read_graph(
+def read_graph[AnyRecord: Record](
     work: Work, flow: Flow, record_type: type[AnyRecord], identities: list[str]
 ) -> list[AnyRecord | None]:
     """Read a flow's member, node, edge or join records.

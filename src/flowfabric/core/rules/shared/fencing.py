@@ -13,7 +13,7 @@ ends it. Expiry only allows other workers to reclaim the execution. Until one do
 and its next command renews the lease.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -42,8 +42,6 @@ from flowfabric.core.registry import RULES
 from flowfabric.core.rules.shared.transitions import regain_lease
 from flowfabric.core.vocabulary import LeaseState
 lazy from flowfabric.core.work import Work
-
-R = TypeVar("R")
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -238,7 +236,7 @@ def handle_of(work: Work, execution: Execution, kind: HandleKind, lease: Lease, 
     return encode_handle(work.envelope.backend, kind, payload)
 
 
-def stored_release_result(execution: Execution, fence: LeaseFence | None, command: Command[R]) -> R | None:
+def stored_release_result[R](execution: Execution, fence: LeaseFence | None, command: Command[R]) -> R | None:
     """Return the stored result if the same command type has already released the lease with this fence."""
     released = execution.released
     if released is None or fence is None or released.operation != type(command).__name__:

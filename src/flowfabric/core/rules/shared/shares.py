@@ -13,7 +13,7 @@ Invariants:
 """
 
 from collections.abc import Iterable
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
@@ -32,7 +32,6 @@ from flowfabric.core.registry import no_subject, rule
 lazy from flowfabric.core.work import Work
 
 Owner: TypeAlias = BudgetUsage | QuotaPolicy | ChildGroup | ExecutionCost
-AnyOwner = TypeVar("AnyOwner", bound=Owner)
 Counts: TypeAlias = dict[str, int]
 
 ACTIVE: Final = "active"
@@ -100,7 +99,7 @@ def shares_of(work: Work, owner: Owner) -> list[EscrowShare]:
     return [share for share in shares if share is not None]
 
 
-def gather(work: Work, owner: AnyOwner) -> AnyOwner:
+def gather[AnyOwner: Owner](work: Work, owner: AnyOwner) -> AnyOwner:
     """Move the counts of a record's shares into the record, and return it. It is then no longer split.
 
     A quota policy needs ``gather_quota``, which also updates the ring buffer.
@@ -117,12 +116,12 @@ def gather(work: Work, owner: AnyOwner) -> AnyOwner:
     return gathered
 
 
-def read_total(work: Work, owner: AnyOwner) -> AnyOwner:
+def read_total[AnyOwner: Owner](work: Work, owner: AnyOwner) -> AnyOwner:
     """Return a record with its shares added, for reading only."""
     return with_shares(owner, shares_of(work, owner))
 
 
-def with_shares(owner: AnyOwner, shares: Iterable[Record | None]) -> AnyOwner:
+def with_shares[AnyOwner: Owner](owner: AnyOwner, shares: Iterable[Record | None]) -> AnyOwner:
     """Return a record with its shares added, for reading only. All must come from one snapshot."""
     if owner.sharing is not None:
         owner = replace(owner)
