@@ -172,9 +172,18 @@ class FlowFabric(HandlerRegistry):
 
         Raises:
             InvalidInput: the URL is not a store URL, or ``FF_WAITPOINT_HMAC_SECRET`` is malformed.
-            StoreError: the store is unusable.
+            StoreError: the store is unusable, or needs ``migrate``.
         """
         self._loop.start(scanners=scanners)
+
+    def migrate(self, *, force: bool = False) -> tuple[str, ...]:
+        """Migrate the store to this version's format; see ``flowfabric.FlowFabric.migrate``."""
+        self._portal.require_outside()
+        loop = self._portal.open()  # A call through the portal could start the app.
+        try:
+            return loop.call(lambda: self._app.migrate(force=force))
+        finally:
+            self._portal.close()
 
     def on_start[R](self, function: Callable[[], R]) -> Callable[[], R]:
         """Register a function to run whenever the app opens its store.

@@ -234,7 +234,9 @@ async def test_a_command_is_one_trace_from_the_client_to_the_store(stage: Stage)
 async def test_a_request_that_fails_says_so_by_its_code(stage: Stage) -> None:
     def refuse(request: httpx.Request) -> httpx.Response:
         if request.method == "GET":
-            return httpx.Response(200, json={"durability": "D0", "store": "memory", "mark": "1"})
+            return httpx.Response(
+                200, json={"durability": "D0", "store": "memory", "store_format": 7, "mark": "1"}
+            )
         return httpx.Response(400, json={"error": "CANARY", "message": "CANARY"})
 
     transport = httpx.MockTransport(refuse)

@@ -206,13 +206,13 @@ def test_a_store_call_may_be_sent_twice():
             "it reads": """
                 attest count_index events_of has_newer_format index_scopes list_keys list_owned
                 list_owned_many load load_data load_with_latest now read_entries read_events read_frames
-                read_index read_operator_log read_snapshot record_sizes skipped_events trimmed_events
-                wait_for_change""",
+                read_index read_operator_log read_snapshot record_sizes skipped_events stored_format
+                trimmed_events wait_for_change""",
             "only the engine resends it": "commit commit_when_full",
             "it replaces the reader's own reservation": "take take_and_reserve",
             "it compares what it replaces": "forget_events rewrite_entries rewrite_events trim_events",
             "it skips what is done": """
-                close last_event leap log move_events move_rows move_state open retire_state""",
+                close last_event leap log migrations move_events move_rows move_state open retire_state""",
             "it sets a fixed value": "confirm set_clock_offset set_layout",
         },
     )

@@ -5,7 +5,14 @@ from collections.abc import Callable
 
 import httpx
 
-GREETING = {"version": "1", "store": "memory", "durability": "D0", "name": "x", "roles": []}
+GREETING = {
+    "version": "1",
+    "store": "memory",
+    "store_format": 7,
+    "durability": "D0",
+    "name": "x",
+    "roles": [],
+}
 Answer = Callable[[httpx.Request], httpx.Response]
 
 

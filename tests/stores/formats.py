@@ -1,18 +1,24 @@
 """Stores as earlier releases left them, made by undoing the later migrations of a current store."""
 
+import asyncio
+import time
 from contextlib import closing
 
 import apsw
 import asyncpg
 
+from flowfabric.contracts import RegisterWorkerArgs
 from flowfabric.stores.urls import store_for
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Shards
+from flowfabric.testing import ManualClock
+from tests.kit.harness import Bed
 from tests.support import postgres, valkey
 
 KINDS = ("sqlite", "postgres", "valkey", "cluster")
 
 _SQLITE_UNDO = {
+    6: "DELETE FROM migration WHERE number > 9; ALTER TABLE state RENAME clock_seen_ms TO clock_reached_ms",
     5: "DELETE FROM migration WHERE number > 8; "
     "ALTER TABLE state RENAME clock_reached_ms TO clock_highest_ms",
     4: "DELETE FROM migration WHERE number > 7; ALTER TABLE state RENAME clock_highest_ms TO clock_latest_ms",
@@ -21,6 +27,10 @@ _SQLITE_UNDO = {
     "ALTER TABLE state DROP notices",
 }
 _POSTGRES_UNDO = {
+    6: "DELETE FROM migration WHERE number > 12; ALTER TABLE state RENAME clock_moved_ms TO clock_ahead_ms; "
+    "ALTER FUNCTION save_records RENAME TO store_records; "
+    "DO $$ BEGIN EXECUTE replace(pg_get_functiondef('store_records'::regproc), "
+    "'clock_moved_ms', 'clock_ahead_ms'); END $$",
     5: "DELETE FROM migration WHERE number > 10; ALTER TABLE state RENAME clock_ahead_ms TO clock_lead_ms; "
     "ALTER TABLE ff_execution DROP writer; ALTER TABLE index_row DROP writer; "
     "DROP FUNCTION read_horizon, current_era, rows_since, rows_from, find_heads; "
@@ -45,7 +55,13 @@ _POSTGRES_UNDO = {
     "ALTER TABLE state RENAME clock_skew_ms TO clock_shift_ms; "
     "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events, DROP version_base",
 }
-VALKEY_STATES = {5: ("state_5", 8), 4: ("state_4", 7), 3: ("shard_state", 6), 2: ("shard", 5)}
+VALKEY_STATES = {
+    6: ("state_6", 9),
+    5: ("state_5", 8),
+    4: ("state_4", 7),
+    3: ("shard_state", 6),
+    2: ("shard", 5),
+}
 
 
 def url_of(kind, folder):
@@ -64,9 +80,23 @@ def connect(store):
     return asyncpg.connect(store.settings.url, server_settings={"search_path": store.settings.schema})
 
 
+def pending_migrations(url):
+    return asyncio.run(store_for(url).migrations(apply=False))
+
+
+def apply_migrations(url):
+    return asyncio.run(store_for(url).migrations(apply=True))
+
+
+async def migrated(store):
+    """Migrate a closed store, and return it."""
+    await store.migrations(apply=True)
+    return store
+
+
 async def lower(url, store_format):
-    """Turn a closed store of the current format into one of formats 2 to 5, with the same records."""
-    store, steps = store_for(url), range(5, store_format - 1, -1)
+    """Turn a closed store of the current format into one of formats 2 to 6, with the same records."""
+    store, steps = store_for(url), range(6, store_format - 1, -1)
     if url.startswith("sqlite"):
         with closing(apsw.Connection(store.path)) as connection:
             connection.execute("; ".join(_SQLITE_UNDO[step] for step in steps))
@@ -84,6 +114,16 @@ async def lower(url, store_format):
                 numbering = () if shard.shard else ("layout", layout)
                 writing = [("HSET", shard.tag + name, *fields, *numbering)] if fields else []
                 await client.write(shard.slot, ("DEL", shard.state, *later), *writing)
+
+
+async def leave_workers(url):
+    """Create a store of format 6 with a live worker, and one whose registration has lapsed."""
+    async with Bed(store_for(url), clock=ManualClock(time.time_ns() // 1_000_000 - 120_000)) as bed:
+        for name, ttl_ms in (("alive", 600_000), ("silent", 60_000)):
+            worker = {"worker_id": name, "worker_instance_id": f"{name}-1", "host": "box", "pid": 7}
+            serving = {"namespace": "tenant", "lanes": ("default",), "capabilities": frozenset()}
+            await bed.engine.execute(RegisterWorkerArgs(**worker, **serving, ttl_ms=ttl_ms))
+    await lower(url, 6)
 
 
 async def format_marks(url):

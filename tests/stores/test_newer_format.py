@@ -26,14 +26,14 @@ INSERT INTO {0}migration VALUES (99, 'future', '', {2});
 def on_sqlite(folder):
     def upgrade():
         with closing(sqlite3.connect(folder / "work.db", timeout=60)) as connection:
-            connection.executescript(f"BEGIN IMMEDIATE; {UPGRADE.format('', 'clock_reached_ms', 0)} COMMIT")
+            connection.executescript(f"BEGIN IMMEDIATE; {UPGRADE.format('', 'clock_seen_ms', 0)} COMMIT")
 
     return f"sqlite:///{folder}/work.db", upgrade
 
 
 def on_postgres(folder):
     server, schema = postgres.durable_server(), postgres.schema_of(folder)
-    script = UPGRADE.format(f'"{schema}".', "clock_ahead_ms", "now()")
+    script = UPGRADE.format(f'"{schema}".', "clock_moved_ms", "now()")
     return server.url(schema=schema), lambda: server.run(script)
 
 

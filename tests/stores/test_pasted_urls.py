@@ -6,7 +6,7 @@ import pytest
 
 from flowfabric import FlowFabric
 from flowfabric.errors import InvalidInput, Unavailable
-from flowfabric.stores.urls import address_of, back_up_store, is_in_memory, pending_migrations, store_for
+from flowfabric.stores.urls import address_of, back_up_store, is_in_memory, store_for
 from flowfabric.testing import simulate
 from tests.support import postgres
 
@@ -36,7 +36,7 @@ async def test_sqlite_opens_the_same_file_with_a_driver(scheme, tmp_path):
         await ff.submit("job")
     async with FlowFabric(f"sqlite:///{tmp_path}/work.db") as ff:
         assert await ff.runs().count() == 1
-    assert pending_migrations(f"{scheme}:///{tmp_path}/work.db") == ()
+    assert await FlowFabric(f"{scheme}:///{tmp_path}/work.db").migrate() == ()
     assert is_in_memory(f"{scheme}:///:memory:")
 
 

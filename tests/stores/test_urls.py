@@ -2,16 +2,16 @@
 
 import pytest
 
+from flowfabric import FlowFabric
 from flowfabric.errors import InvalidInput, StoreUnreachable
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.urls import (
-    apply_migrations,
     is_in_memory,
-    pending_migrations,
     require_store,
     store_for,
 )
+from tests.stores.formats import apply_migrations, pending_migrations
 
 
 @pytest.mark.parametrize(
@@ -63,16 +63,15 @@ def test_the_password_of_a_url_is_not_repeated_in_the_error():
 
 
 @pytest.mark.parametrize("url", ["memory://", "sqlite://:memory:"])
-def test_a_store_in_memory_is_always_there_and_up_to_date(url):
+async def test_a_store_in_memory_is_always_there_and_up_to_date(url):
     require_store(url)
-    assert pending_migrations(url) == apply_migrations(url) == ()
+    assert await FlowFabric(url).migrate() == ()
 
 
 def test_a_file_that_is_not_there_is_refused_and_not_made(tmp_path):
     url = f"sqlite:///{tmp_path}/work.db"
-    for look in (require_store, pending_migrations):
-        with pytest.raises(StoreUnreachable, match="there is no file"):
-            look(url)
+    with pytest.raises(StoreUnreachable, match="there is no file"):
+        require_store(url)
     assert list(tmp_path.iterdir()) == []
 
 

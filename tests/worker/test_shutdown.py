@@ -85,7 +85,7 @@ async def test_a_client_stops_although_its_server_is_silent(short):
 
     async def serve(request):
         if request.url.path == "/v1/server":
-            return httpx.Response(200, json={"durability": "D0", "store": "memory"})
+            return httpx.Response(200, json={"durability": "D0", "store": "memory", "store_format": 7})
         if request.url.path == "/v1/commands":
             is_asked.set()
         return await asyncio.Future()

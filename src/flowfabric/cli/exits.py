@@ -30,7 +30,7 @@ EXIT_CODES: Final = {
     REFUSED: "the operation was rejected, a run did not complete, migrations are pending, "
     "or an invariant is violated",
     USAGE: "invalid command line",
-    STORE: "the store is unreachable, corrupt or full, or was written by a newer version",
+    STORE: "the store is unreachable, corrupt or full, or has the format of another version",
     TIMED_OUT: "--timeout expired, or a worker's shutdown passed its deadline",
     LIMIT_REACHED: "a worker has reached --max-runs or --max-memory, and should be started again",
     INTERRUPTED: "interrupted from the keyboard",

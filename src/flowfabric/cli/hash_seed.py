@@ -127,9 +127,9 @@ class HashSeedAdoption:
 
 
 async def _existing_seed(url: str, namespace: str) -> int | None:
-    """Return a store's seed if it has one, without creating or upgrading the store."""
+    """Return a store's seed if it has one, without creating the store."""
     if is_server(url):
-        engine = server_engine(url, None, namespace=namespace)
+        engine = server_engine(url, None, namespace=namespace, for_reading=True)
         await engine.start()
         try:
             return (await engine.execute(ReadHashSeedArgs())).seed
@@ -138,7 +138,7 @@ async def _existing_seed(url: str, namespace: str) -> int | None:
     if not await store_exists(url):
         return None
     # An engine would import every rule, which takes longer than the read.
-    store = store_for(url, upgrade=False)
+    store = store_for(url, for_reading=True)
     try:
         await store.open()
         [(_, _, ring)] = (await store.load([key_for(Keyring, KEYRING_ID)])).rows
@@ -148,7 +148,7 @@ async def _existing_seed(url: str, namespace: str) -> int | None:
 
 
 async def _seed_of(app: FlowFabric, offer: int | None) -> int | None:
-    """Return the seed of an app's store, or warn and return None if its server does not provide one."""
+    """Return the seed of an app's store, or warn and return None if it cannot be read."""
     token = app._token  # noqa: SLF001
     engine = await open_engine(
         app.url,
@@ -165,7 +165,7 @@ async def _seed_of(app: FlowFabric, offer: int | None) -> int | None:
         seed = (await engine.execute(ReadHashSeedArgs())).seed
     except FlowFabricError as error:
         # A worker waits for a server whose store is down.
-        _warn(f"the store is unavailable, or its server does not provide the seed [{error.code}]")
+        _warn(f"the store is unavailable [{error.code}]")
         return None
     finally:
         await engine.stop()

@@ -63,7 +63,7 @@ async def open_engine(
 ) -> AsyncIterator[AnyEngine]:
     """Open an engine for the store or server that the command line names.
 
-    A store of an earlier format is upgraded only if the parser declares that the subcommand writes.
+    A store of an earlier format is refused if the parser declares that the subcommand writes.
 
     Args:
         arguments: the parsed command line.
@@ -81,13 +81,17 @@ async def open_engine(
     new_file = None
     with invalid_as_usage():
         if is_server(arguments.url):
-            engine = server_engine(arguments.url, None, namespace=namespace, layers=layers)
+            engine = server_engine(
+                arguments.url, None, namespace=namespace, layers=layers, for_reading=not arguments.writes
+            )
         else:
             if create:
                 new_file = missing_file(arguments.url)
             else:
                 require_store(arguments.url)
-            store = store_for(arguments.url, upgrade=arguments.writes, password=password_of(arguments))
+            store = store_for(
+                arguments.url, for_reading=not arguments.writes, password=password_of(arguments)
+            )
             engine = Engine(store, namespace=namespace, actor=user_name(), layers=layers)
     await engine.start()
     try:

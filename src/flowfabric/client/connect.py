@@ -19,6 +19,7 @@ from flowfabric.engine.operations.retention_periods import PeriodSource, declare
 from flowfabric.errors import StoreUnusable
 from flowfabric.settings import variable
 from flowfabric.stores.base import Store
+from flowfabric.stores.formats import is_only_reading
 from flowfabric.stores.urls import is_server, store_for
 from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.extras import require_extra
@@ -92,15 +93,18 @@ def server_engine(
     namespace: str | None,
     layers: Iterable[Layer] = (),
     tracing: Tracing | None = None,
+    for_reading: bool = False,
 ) -> AnyEngine:
-    """Return an unstarted engine that sends its commands to a server.
+    """Return an unstarted engine that sends its commands to a server, which may be older if it only reads.
 
     Raises:
         StoreUnusable: the HTTP client library is not installed.
     """
     require_extra("http", StoreUnusable, "httpx")
     api_token = token or variable("FF_TOKEN")
-    return HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)
+    engine = HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)
+    engine.for_reading = for_reading or is_only_reading()
+    return engine
 
 
 async def seed_signing_key(engine: AnyEngine, hash_seed: int | None = None) -> None:

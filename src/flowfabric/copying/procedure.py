@@ -89,7 +89,7 @@ class Side:
             await store.close()
 
     def _store(self) -> CopyableStore:
-        return cast("CopyableStore", store_for(self.url, upgrade=False, password=self.password))
+        return cast("CopyableStore", store_for(self.url, for_reading=True, password=self.password))
 
 
 async def copy_store(source: Side, target: Side, progress: Progress) -> Copied:

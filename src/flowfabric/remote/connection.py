@@ -25,6 +25,7 @@ from flowfabric.util.addresses import is_loopback, scheme_only
 from flowfabric.util.forks import close_in_children
 from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
+from flowfabric.util.version import installed_version
 from flowfabric.util.warning_codes import Code
 
 TIMEOUT_S: Final = 60.0
@@ -51,7 +52,9 @@ class Connection:
 
     def __init__(self, url: str, token: str | None, transport: httpx.AsyncBaseTransport | None) -> None:
         self.url = _checked_url(url)
-        self._headers = {} if token is None else {"Authorization": f"Bearer {_checked_token(token)}"}
+        self._headers = {"User-Agent": f"flowfabric/{installed_version()}"}
+        if token is not None:
+            self._headers["Authorization"] = f"Bearer {_checked_token(token)}"
         self._transport = transport
         self._client: httpx.AsyncClient | None = None
         self._waiting_client: httpx.AsyncClient | None = None

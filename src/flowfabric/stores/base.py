@@ -272,10 +272,10 @@ class Store(RecordStore, Protocol):
     """
 
     async def open(self) -> Durability:
-        """Connect, migrate the schema if needed, and return the verified durability level.
+        """Connect, create the store if it is missing, and return the verified durability level.
 
         Raises:
-            StoreError: the store is unreachable or corrupt, or was written by a newer FlowFabric version.
+            StoreError: the store is unreachable or corrupt, or has another format.
         """
 
     async def attest(self) -> Durability:

@@ -29,29 +29,25 @@ Valkey, ``valkey://user:password@host:6379/0``, and Redis, with ``redis`` for ``
 On both, ``?password_file=`` names a file that is read at each login.
 """
 
-import asyncio
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Literal, cast
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
+from flowfabric.stores.formats import MigratableStore, is_only_reading
 from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of, scheme_only, split_url, unknown_option
 from flowfabric.util.control_characters import refuse_control_characters
 from flowfabric.util.extras import require_extra
-lazy from flowfabric.stores import postgres, sqlite, valkey
 lazy from flowfabric.stores.base import Borrowed, Store
 lazy from flowfabric.stores.memory import MemoryStore
 lazy from flowfabric.stores.passwords import PasswordFunction, PasswordSource
 lazy from flowfabric.stores.postgres import PostgresStore
 lazy from flowfabric.stores.postgres.parameters import PARAMETERS
-lazy from flowfabric.stores.postgres.schema import Migration as PostgresMigration
 lazy from flowfabric.stores.sqlite import SqliteStore, back_up
-lazy from flowfabric.stores.sqlite.schema import Migration as SqliteMigration
 lazy from flowfabric.stores.valkey import Settings, ValkeyStore
 
 MEMORY: Final = ":memory:"
@@ -83,29 +79,12 @@ _PREFIX: Final = re.compile(r"[a-z][a-z0-9_]{0,47}")
 _SCHEMA: Final = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,47}")
 
 
-_readers: Final[list[object]] = []
-
-
-@contextmanager
-def without_upgrades() -> Iterator[None]:
-    """Keep the stores that any thread creates during the block from being upgraded.
-
-    This is for a command that only reads, but runs an application's code, which may open stores itself.
-    """
-    _readers.append(reader := object())
-    try:
-        yield
-    finally:
-        _readers.remove(reader)
-
-
-def store_for(url: str, *, upgrade: bool = True, password: PasswordFunction | None = None) -> Store:
+def store_for(url: str, *, for_reading: bool = False, password: PasswordFunction | None = None) -> Store:
     """Create the store for a URL, without opening it.
 
     Args:
         url: the store's URL.
-        upgrade: whether opening a store of an earlier format upgrades it, which cannot be undone. If not, a
-            store of formats 3 to 5 can only be read, and earlier ones are refused.
+        for_reading: whether a store of an earlier format may be opened; see ``stores/formats.py``.
         password: returns the password at each login. Stores without a login ignore it.
 
     Raises:
@@ -113,7 +92,7 @@ def store_for(url: str, *, upgrade: bool = True, password: PasswordFunction | No
         StoreUnusable: the store's driver is not installed.
     """
     refuse_control_characters(url, "url")
-    upgrade = upgrade and not _readers
+    for_reading = for_reading or is_only_reading()
     scheme, (_, separator, rest) = scheme_of(url), url.partition("://")
     if url.startswith("jdbc:"):
         raise _invalid_url(url, f"a JDBC URL cannot be used; write {_POSTGRES_FORM}")
@@ -124,11 +103,11 @@ def store_for(url: str, *, upgrade: bool = True, password: PasswordFunction | No
     if scheme == "memory":
         return MemoryStore()
     if scheme == "sqlite":
-        return _sqlite_store(url, rest, upgrade=upgrade)
+        return _sqlite_store(url, rest, for_reading=for_reading)
     if scheme in POSTGRES_SCHEMES:
-        return _postgres_store(url, password, upgrade=upgrade)
+        return _postgres_store(url, password, for_reading=for_reading)
     if scheme in VALKEY_SCHEMES:
-        return _valkey_store(url, password, upgrade=upgrade)
+        return _valkey_store(url, password, for_reading=for_reading)
     rule = "the scheme must be sqlite, postgresql, valkey, redis or memory"
     raise _invalid_url(url, rule if is_server(url) else f"{rule}, or https for a server")
 
@@ -224,47 +203,8 @@ async def store_format(url: str, password: PasswordFunction | None = None) -> in
         InvalidInput: the URL is not a valid store URL.
         StoreError: the store cannot be read, or was written by a newer FlowFabric version.
     """
-    store, scheme = store_for(url, password=password), scheme_of(url)
-    if scheme in VALKEY_SCHEMES:
-        return await valkey.store_format(cast("ValkeyStore", store).settings)
-    pending: Sequence[SqliteMigration | PostgresMigration]
-    if scheme in POSTGRES_SCHEMES:
-        formats, pending = postgres.FORMATS, await postgres.pending(cast("PostgresStore", store).settings)
-    elif (path := _file_path(url)) is not None and await asyncio.to_thread(Path(path).exists):
-        formats, pending = sqlite.FORMATS, await asyncio.to_thread(sqlite.pending, path)
-    else:
-        return None
-    applied = formats.keys() - {migration.number for migration in pending}
-    return formats[max(applied)] if applied else None
-
-
-def pending_migrations(url: str, password: PasswordFunction | None = None) -> tuple[str, ...]:
-    """Return the migrations that the store still needs, oldest first, without applying them."""
-    require_store(url)
-    return _migrations(url, password, apply=False)
-
-
-def apply_migrations(url: str, password: PasswordFunction | None = None) -> tuple[str, ...]:
-    """Apply the store's pending migrations and return their descriptions, oldest first."""
-    return _migrations(url, password, apply=True)
-
-
-def _migrations(url: str, password: PasswordFunction | None, *, apply: bool) -> tuple[str, ...]:
-    """Describe the pending migrations, and apply them if ``apply`` is true.
-
-    Raises:
-        StoreError: the store cannot be read or written, or was written by a newer FlowFabric version.
-    """
-    store, scheme = store_for(url, password=password), scheme_of(url)
-    migrations: Sequence[SqliteMigration | PostgresMigration] = ()
-    if scheme in VALKEY_SCHEMES:
-        return asyncio.run((valkey.migrate if apply else valkey.pending)(cast("ValkeyStore", store).settings))
-    if scheme in POSTGRES_SCHEMES:
-        settings = cast("PostgresStore", store).settings
-        migrations = asyncio.run(postgres.migrate(settings) if apply else postgres.pending(settings))
-    elif path := _file_path(url):
-        migrations = sqlite.migrate(path) if apply else sqlite.pending(path)
-    return tuple(f"{migration.number} {migration.name}" for migration in migrations)
+    store = store_for(url, password=password)
+    return await store.stored_format() if isinstance(store, MigratableStore) else None
 
 
 def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> None:
@@ -318,7 +258,7 @@ def _file_path(url: str) -> str | None:
     return None if path == MEMORY else path
 
 
-def _sqlite_store(url: str, rest: str, *, upgrade: bool) -> Store:
+def _sqlite_store(url: str, rest: str, *, for_reading: bool) -> Store:
     path, _, query = rest.partition("?")
     options = _options(url, query, ("durability", "synchronous"))
     synchronous = options.get("synchronous", "FULL").upper()
@@ -329,10 +269,12 @@ def _sqlite_store(url: str, rest: str, *, upgrade: bool) -> Store:
         if not path.startswith("/") or len(path) == 1:
             raise _invalid_url(url, "name a file, as in sqlite:///work.db")
         path = path[1:]
-    return SqliteStore(path, synchronous=level, required_level=options.get("durability"), upgrade=upgrade)
+    return SqliteStore(
+        path, synchronous=level, required_level=options.get("durability"), for_reading=for_reading
+    )
 
 
-def _postgres_store(url: str, password: PasswordFunction | None, *, upgrade: bool) -> Store:
+def _postgres_store(url: str, password: PasswordFunction | None, *, for_reading: bool) -> Store:
     require_extra("postgres", StoreUnusable, "asyncpg")
     parts = _server_url(url)
     options = _options(url, parts.query, POSTGRES_OPTIONS, [*PARAMETERS, *_PRISMA_OPTIONS])
@@ -357,14 +299,14 @@ def _postgres_store(url: str, password: PasswordFunction | None, *, upgrade: boo
         pooler=_on_or_off(url, options, "pooler", "off") if "pooler" in options else None,
         listen=_on_or_off(url, options, "listen", "on"),
         password_source=_password_source(url, options, password),
-        upgrade=upgrade,
+        for_reading=for_reading,
     )
     # Parse the connection parameters now, so that an invalid parameter raises immediately.
     store.settings.links()
     return store
 
 
-def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool) -> Store:
+def _valkey_store(url: str, password: PasswordFunction | None, *, for_reading: bool) -> Store:
     product = _product_of(url)
     require_extra(product, StoreUnusable, "hiredis")
     parts = _server_url(url)
@@ -421,7 +363,7 @@ def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool)
             durability=options.get("durability"),
             replicas=_positive_int(url, options, "replicas", 0),
         ),
-        upgrade=upgrade,
+        for_reading=for_reading,
     )
 
 

@@ -279,6 +279,7 @@ class TestUpgrade:
         settings = server().store(tmp_path).settings
         await migrate(settings, MIGRATIONS[:7])
         server().run(f"UPDATE {settings.schema}.tick SET number = 500")  # noqa: S608 - the test's own schema
+        await migrate(settings)
         assert await (await open_store()).commit(creation(counter())) > 500
 
     async def test_an_older_process_neither_deadlocks_with_it_nor_continues_after_it(self, tmp_path):

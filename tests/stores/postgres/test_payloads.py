@@ -32,6 +32,7 @@ async def session(settings):
 async def test_only_a_payload_beyond_a_page_leaves_its_row(settings, session, open_store, is_upgraded):
     if is_upgraded:
         await migrate(settings, MIGRATIONS[:9])
+        await migrate(settings)
     store = await open_store()
     repetitive, random = payload(1, b"word " * 1_400), payload(2, os.urandom(7_000))
     await store.commit(creation(repetitive))

@@ -11,7 +11,8 @@ from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.postgres.preflight import warn_of_risks
 from flowfabric.stores.postgres.schema import MIGRATIONS
 from flowfabric.stores.postgres.settings import Settings
-from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
+from flowfabric.stores.urls import require_store, store_for
+from tests.stores.formats import apply_migrations, pending_migrations
 from tests.support.postgres import schema_of, server
 
 

@@ -249,7 +249,7 @@ class TestRefusals:
     async def test_a_layout_of_a_newer_program(self, store: ValkeyStore, tmp_path: Path) -> None:
         await store._client.write(0, ("HSET", store._shards.home.state, "layout", 99))
         await refused(
-            server().store(tmp_path), errors.StoreUnusable, "has layout 99, but this version supports"
+            server().store(tmp_path), errors.StoreUnusable, "written by a newer version of FlowFabric"
         )
 
     @pytest.mark.server

@@ -6,8 +6,9 @@ import signal
 import pytest
 
 from flowfabric import errors
-from flowfabric.stores.urls import pending_migrations, store_for
+from flowfabric.stores.urls import store_for
 from tests.stores.builders import counter, creation, record_of
+from tests.stores.formats import pending_migrations
 from tests.support.ports import free_port
 from tests.support.valkey import Sentinel, Server
 

@@ -7,9 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric.errors import InvalidInput
-from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
+from flowfabric.stores.urls import require_store, store_for
 from flowfabric.stores.valkey import Settings, ValkeyStore
 from flowfabric.stores.valkey.library import library
+from tests.stores.formats import apply_migrations, pending_migrations
 from tests.support.valkey import Server, prefix_of
 
 

@@ -21,7 +21,7 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionSummariesA
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.duties import without_duties
 from flowfabric.errors import ExecutionNotFound
-from flowfabric.stores.urls import without_upgrades
+from flowfabric.stores.formats import only_reading
 from flowfabric.worker.release import source_digest_of
 from flowfabric.worker.runs.dry_run import DryRunner, Finding, reading_from, unlogged_outcomes
 lazy from flowfabric.engine.interface import AnyEngine
@@ -31,7 +31,7 @@ CONCURRENCY: Final = 16
 
 def check(arguments: Namespace) -> int:
     """Run ``flowfabric check``. The app is not started, because starting it writes to the store."""
-    with without_upgrades(), without_duties(until_exit=arguments.owns_process):
+    with only_reading(), without_duties(until_exit=arguments.owns_process):
         app = load_app(arguments.app)
         use_store_of(app, arguments)
         arguments.namespace = arguments.namespace_given or app.namespace

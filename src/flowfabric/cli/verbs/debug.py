@@ -23,7 +23,7 @@ from flowfabric.cli.session import open_engine, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.states import state_word
 from flowfabric.engine.duties import without_duties
-from flowfabric.stores.urls import without_upgrades
+from flowfabric.stores.formats import only_reading
 from flowfabric.util.redaction import mask
 from flowfabric.worker.debugging.attempts import LatestAttempt
 from flowfabric.worker.debugging.following import Stop, following, latest_attempt
@@ -61,7 +61,7 @@ def debug(arguments: Namespace) -> int:
     if arguments.pdb and arguments.json:
         raise UsageError("give either --pdb or --json, but not both.")
     with (
-        without_upgrades(),
+        only_reading(),
         without_duties(until_exit=arguments.owns_process),
         redirect_stdout(sys.stderr) if arguments.json else nullcontext(),
     ):

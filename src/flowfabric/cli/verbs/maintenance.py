@@ -1,6 +1,5 @@
 """The store maintenance subcommands: ``audit``, ``migrate`` and ``backup``."""
 
-import asyncio
 from argparse import Namespace
 from contextlib import suppress
 from pathlib import Path
@@ -9,22 +8,25 @@ from typing import Final
 import msgspec
 
 from flowfabric.audit import AuditReport, audit
+from flowfabric.cli.confirmation import is_confirmed
 from flowfabric.cli.exits import OK, REFUSED, invalid_as_usage
 from flowfabric.cli.output import (
     end_progress,
     field_lines,
     print_progress,
     print_result,
+    printable,
     table,
 )
-from flowfabric.cli.session import note_new_store, open_engine, password_of
+from flowfabric.cli.session import note_new_store, open_engine, password_of, run
+from flowfabric.client.migration import older_workers
 from flowfabric.errors import StoreUnusable
+from flowfabric.stores.formats import MigratableStore
 from flowfabric.stores.urls import (
-    apply_migrations,
     back_up_store,
     is_server,
     missing_file,
-    pending_migrations,
+    require_store,
     store_for,
     store_format,
 )
@@ -63,10 +65,18 @@ async def run_audit(arguments: Namespace) -> int:
 
 def migrate(arguments: Namespace) -> int:
     """Run ``flowfabric migrate``."""
-    password = password_of(arguments)
     with invalid_as_usage():
+        store = store_for(arguments.url, password=password_of(arguments))
         new_file = missing_file(arguments.url)
-        migrations = (pending_migrations if arguments.check else apply_migrations)(arguments.url, password)
+    if arguments.check:
+        require_store(arguments.url)
+    migrations: tuple[str, ...] = ()
+    if isinstance(store, MigratableStore):
+        if not (arguments.check or arguments.yes):
+            summary = printable(run(older_workers(store)))
+            if summary and not is_confirmed(summary, "Migrate now?"):
+                return REFUSED
+        migrations = run(store.migrations(apply=not arguments.check))
     note_new_store(new_file)
     status = "pending" if arguments.check else "applied"
     lines = [f"{status}: {name}" for name in migrations] or ["the schema is up to date"]
@@ -74,7 +84,7 @@ def migrate(arguments: Namespace) -> int:
     if arguments.check:
         # A Valkey user who only loads functions may not read the store, as the check above has warned.
         with suppress(StoreUnusable):
-            found = result["store_format"] = asyncio.run(store_format(arguments.url, password))
+            found = result["store_format"] = run(store_format(arguments.url, password_of(arguments)))
             lines.append(f"store format: {found or 'none, because the store is new'}")
     print_result(arguments, result, *lines)
     return REFUSED if arguments.check and migrations else OK

@@ -16,6 +16,7 @@ from flowfabric.server.problems import refused
 from flowfabric.server.readiness import PATIENCE_S
 from flowfabric.server.request import JSON, ApiRequest
 from flowfabric.server.routing import PlainText, plain_route, route
+from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.util.version import installed_version
 lazy from flowfabric.server.openapi import openapi_document
 
@@ -69,6 +70,7 @@ async def read_server(request: ApiRequest) -> Response:
         {
             "version": installed_version(),
             "store": durability.store,
+            "store_format": STORE_FORMAT,
             "durability": durability.level,
             "notices": True,
             "replay_defaults": True,

@@ -1,6 +1,6 @@
 """The PostgreSQL store."""
 
-from flowfabric.stores.postgres.schema import FORMATS, migrate, pending
+from flowfabric.stores.postgres.schema import migrate, pending
 from flowfabric.stores.postgres.store import PostgresStore, Statistics
 
-__all__ = ["FORMATS", "PostgresStore", "Statistics", "migrate", "pending"]
+__all__ = ["PostgresStore", "Statistics", "migrate", "pending"]

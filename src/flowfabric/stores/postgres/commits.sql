@@ -3,7 +3,7 @@
 -- `change` has the sets of rows, see `commit_values` in records.py; where a row has bytes, it begins with their
 -- position in `bytes` and their length. Drivers are slow at every element of an array, and quick at one text.
 --
--- A table that was small when the planner last looked may be large now. So `store_records` turns scans off, and no
+-- A table that was small when the planner last looked may be large now. So `save_records` turns scans off, and no
 -- table is joined, which would let it walk a whole index instead: every row is reached by its key.
 
 -- Locks the rows that a commit expects to exist, and returns the keys whose versions differ. Keys that should be
@@ -191,7 +191,7 @@ $body$;
 -- An application's transaction (`is_borrowed`) may stay open, so it keeps neither the turnstile nor the log.
 -- The result has `conflicts` or `held` if nothing was written. If the commit's era is over, `conflicts` is
 -- empty and `new_version` is the current era.
-CREATE OR REPLACE FUNCTION {schema}.store_records(
+CREATE OR REPLACE FUNCTION {schema}.save_records(
     change jsonb, bytes bytea,
     OUT conflicts text[], OUT held text[], OUT seen_mark_ms bigint, OUT offset_ms bigint, OUT clock_ms bigint,
     OUT new_version bigint, OUT has_notified boolean
@@ -226,7 +226,7 @@ DECLARE
     is_numbered boolean;
     own {schema}.pending_commit;
 BEGIN
-    SELECT clock_ahead_ms, version_base,
+    SELECT clock_moved_ms, version_base,
         (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid) AND {schema}.has_database_mark()
     INTO STRICT offset_ms, base, is_current FROM {schema}.state WHERE id = 1;
     IF NOT is_current THEN

@@ -1,7 +1,8 @@
-"""The fence of a PostgreSQL store: a further migration, and another name for the commit function.
+"""Fencing a PostgreSQL store during a copy, so that no other process can use it.
 
-A source also has another name for the clock's column. That fails loads, and a commit that has waited for the
-fence. A target cannot have it, because the copy's own commits read that column.
+A fence adds a row to the migrations, which stops new processes, and renames the commit function, which stops
+running ones. In a source, it also renames the clock's column. That fails loads, and a commit that has waited
+for the fence. A target keeps the column, because the copy's own commits read it.
 """
 
 from collections.abc import AsyncIterator
@@ -17,7 +18,7 @@ from flowfabric.stores.postgres.records import commit_function
 from flowfabric.stores.postgres.schema import applied_checksums
 from flowfabric.stores.postgres.settings import Settings
 
-_COLUMN: Final = "clock_ahead_ms"
+_COLUMN: Final = "clock_moved_ms"
 _FENCED_COLUMN: Final = "clock_fenced_ms"
 
 

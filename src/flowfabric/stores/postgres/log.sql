@@ -174,7 +174,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.shift_clock(offset_ms bigint) RETURNS void
 LANGUAGE sql VOLATILE
 AS $body$
-    UPDATE {schema}.state SET clock_ahead_ms = offset_ms;
+    UPDATE {schema}.state SET clock_moved_ms = offset_ms;
     SELECT pg_advisory_xact_lock(1181511496, pg_typeof(NULL::{schema}.tick)::oid::integer);
     UPDATE {schema}.pending_commit SET mark_ms = 0;
     UPDATE {schema}.tick SET mark_ms = 0;

@@ -74,7 +74,13 @@ class Values(list[Any]):
         return f"${len(self)}"
 
 
-_OFFSET_COLUMNS: Final = {3: "clock_skew_ms", 4: "clock_delta_ms", 5: "clock_lead_ms", 6: "clock_ahead_ms"}
+_OFFSET_COLUMNS: Final = {
+    3: "clock_skew_ms",
+    4: "clock_delta_ms",
+    5: "clock_lead_ms",
+    6: "clock_ahead_ms",
+    7: "clock_moved_ms",
+}
 """The name of the clock offset's column in each store format."""
 _FIRST_MARKED_FORMAT: Final = 4
 ANY_MEMBER: Final = "\x1e"
@@ -365,7 +371,7 @@ def _change_with_hints(schema: str) -> str:
 
 def commit_function(fence_id: int) -> str:
     """Return the name of the commit function behind a fence, or without one if the id is 0."""
-    return f"store_records_{fence_id}" if fence_id else "store_records"
+    return f"save_records_{fence_id}" if fence_id else "save_records"
 
 
 def _merged(parts: list[str], order: str) -> str:

@@ -23,7 +23,7 @@ Tables and functions:
   and the highest version that was removed. Its row is replaced instead of updated. The newest row is then
   always at the top of the index, even while a long transaction such as a dump keeps old rows alive.
 - ``pending_commit`` holds the commits that are not in the log yet; see ``log.sql``.
-- The function ``store_records`` applies a whole commit in one statement; see ``commits.sql``.
+- The function ``save_records`` applies a whole commit in one statement; see ``commits.sql``.
 
 Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are stored with the partition tag at
 the end (see ``stores/keys.py``).
@@ -38,7 +38,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.copy import FENCE_MIGRATION, parse_fence
-from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_migration
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.settings import Settings
 from flowfabric.stores.tables import MOVE_EXECUTIONS
@@ -250,6 +250,14 @@ EXCEPTION WHEN undefined_function THEN  -- only stores that were in formats 3 to
 END $body$;
 """
 
+_FORMAT_7: Final = """
+ALTER TABLE {schema}.state RENAME clock_ahead_ms TO clock_moved_ms;
+DO $body$ BEGIN
+    ALTER FUNCTION {schema}.store_records RENAME TO save_records;
+EXCEPTION WHEN undefined_function THEN  -- only stores that were in formats 3 to 6 have it
+END $body$;
+"""
+
 # A payload is compressed as before, but stays in its row if it then fits into a page, which saves the rows
 # and index entries of the TOAST table. A higher `toast_tuple_target` would also turn the compression off.
 # The key must be PLAIN, or PostgreSQL would move it out of the row before it compresses the payload.
@@ -355,13 +363,23 @@ MIGRATIONS: Final = (
         _FORMAT_6,
         replaced="f63f0bbacc01b02f1a3eb29513cdbca1ee18832d276bf9e12b4726d828e58f75",
     ),
-    Migration(12, "polls that skip dead index entries", _WRITERS + _FUNCTIONS + _HEAD_RIGHTS),
+    Migration(
+        12,
+        "polls that skip dead index entries",
+        _WRITERS,
+        replaced="c328ef068fcccf52e0a0df1fdcf64cfa2ccdf04faab6b231ad5e77a39c12e4b6",
+    ),
+    Migration(
+        13,
+        "format 7: fields and bulk actions that older programs would drop",
+        _FORMAT_7 + _FUNCTIONS + _HEAD_RIGHTS,
+    ),
 )
 
-FORMATS: Final = {1: 1, 5: 2, 6: 3, 9: 4, 10: 5, 11: 6}
+FORMATS: Final = {1: 1, 5: 2, 6: 3, 9: 4, 10: 5, 11: 6, 13: 7}
 """The store formats, by the number of the migration with which each begins."""
-_READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, 10: 5, len(MIGRATIONS): STORE_FORMAT}
-"""The formats that can be read without an upgrade, by the number of applied migrations."""
+_READABLE_FORMATS: Final = {8: 3, 9: 4, 10: 5, 11: 6, 12: 6}
+"""The earlier formats that can be read without a migration, by the number of applied migrations."""
 
 # Running processes lock these tables in any order. Waiting for one while holding another could deadlock, so
 # release `state` whenever the others are not free in time. That time is too short to make an autovacuum give
@@ -442,17 +460,21 @@ async def pending(settings: Settings) -> list[Migration]:
         return await _pending(connection, settings, MIGRATIONS)
 
 
-async def readable_format(connections: Connections) -> int:
-    """Return the schema's format, which is the current one if the schema is new.
+async def usable_format(connections: Connections, *, for_reading: bool) -> int:
+    """Return the schema's format, after creating the schema if it is new.
 
     Raises:
-        StoreUnusable: the schema cannot be read without an upgrade.
+        StoreUnusable: the schema needs a migration.
     """
     async with connections.use() as connection:
         applied = len(MIGRATIONS) - len(await _pending(connection, connections.settings, MIGRATIONS))
-    if applied not in _READABLE_FORMATS:
-        raise needs_upgrade(connections.settings.label)
-    return _READABLE_FORMATS[applied]
+    if not applied:
+        await migrate_schema(connections)
+    elif for_reading and applied in _READABLE_FORMATS:
+        return _READABLE_FORMATS[applied]
+    elif applied < len(MIGRATIONS):
+        raise needs_migration(connections.settings.label)
+    return STORE_FORMAT
 
 
 def created_at(schema: str) -> str:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A commit is one statement, a call of the function ``store_records``. It locks the keys that it changes or
+- A commit is one statement, a call of the function ``save_records``. It locks the keys that it changes or
   relies on, including absent keys (see ``locks``), so commits on different records reach the disk together.
 - Because a commit is one statement, a slow, waiting or stopped client never holds a lock.
 - A commit waits only briefly for an application's open transaction, and then raises ``Held``.
@@ -38,7 +38,7 @@ from flowfabric.stores.base import (
     take_beside,
 )
 from flowfabric.stores.clock import ServerTime, StoreClock
-from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_migration
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_keys, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
@@ -55,12 +55,14 @@ from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import (
+    FORMATS,
     MIGRATIONS,
     created_at,
     has_own_functions,
-    migrate_schema,
-    readable_format,
+    migrate,
+    pending,
     renamed_schema,
+    usable_format,
 )
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
@@ -105,7 +107,7 @@ class PostgresStore(PackedLog):
             the first connection by default.
         listen: whether to detect other processes' commits with LISTEN instead of polling.
         allow_clock_offset: accept a schema whose clock was shifted by a test.
-        upgrade: whether ``open`` upgrades a store of an earlier format; see ``stores/formats.py``.
+        for_reading: whether ``open`` accepts an earlier format; see ``stores/formats.py``.
         clock: a clock to use instead of the server's.
     """
 
@@ -122,7 +124,7 @@ class PostgresStore(PackedLog):
         listen: bool = True,
         password_source: PasswordSource | None = None,
         allow_clock_offset: bool = False,
-        upgrade: bool = True,
+        for_reading: bool = False,
         clock: StoreClock | None = None,
     ) -> None:
         self.settings = Settings(
@@ -140,7 +142,7 @@ class PostgresStore(PackedLog):
         self._server_time = ServerTime()
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
-        self._upgrade = upgrade
+        self.for_reading = for_reading
         self._format = STORE_FORMAT
         self._fence_id = 0
         self._waits_for_standby = False
@@ -175,12 +177,9 @@ class PostgresStore(PackedLog):
     async def _open(self) -> Durability:
         warn_of_risks(self.settings)
         await self._connections.open()
-        # Only a command that reads opens a store without its upgrade, and it may have a read-only role.
-        durability = await attest(self._connections, self._required_level, needs_writes=self._upgrade)
+        durability = await attest(self._connections, self._required_level, needs_writes=not self.for_reading)
         if not self._fence_id:
-            self._format = STORE_FORMAT if self._upgrade else await readable_format(self._connections)
-            if self._format == STORE_FORMAT:
-                await migrate_schema(self._connections)
+            self._format = await usable_format(self._connections, for_reading=self.for_reading)
         schema = self.settings.schema
         ((is_own, self._created_at),) = await self._connections.fetch(
             f"SELECT {has_own_functions('$1')}, {created_at(quoted(schema))}", schema
@@ -210,12 +209,20 @@ class PostgresStore(PackedLog):
             )
 
     async def attest(self) -> Durability:
-        return await attest(self._connections, LEVELS[0], needs_writes=self._upgrade)
+        return await attest(self._connections, LEVELS[0], needs_writes=not self.for_reading)
 
     async def has_newer_format(self) -> bool:
         table = f"{quoted(self.settings.schema)}.migration"
         ((latest,),) = await self._connections.fetch(f"SELECT max(number) FROM {table}")
         return bool(latest > MIGRATIONS[-1].number)
+
+    async def stored_format(self) -> int | None:
+        applied = len(MIGRATIONS) - len(await pending(self.settings))
+        return max((found for first, found in FORMATS.items() if first <= applied), default=None)
+
+    async def migrations(self, *, apply: bool) -> tuple[str, ...]:
+        found = await (migrate if apply else pending)(self.settings)
+        return tuple(f"{migration.number} {migration.name}" for migration in found)
 
     async def close(self) -> None:
         changes, self._changes = self._changes, None
@@ -431,7 +438,7 @@ class PostgresStore(PackedLog):
 
     async def commit(self, commit: Commit) -> int:
         if self._format < STORE_FORMAT:
-            raise needs_upgrade(self.settings.label)
+            raise needs_migration(self.settings.label)
         if not commit.takes:
             return await self._write(commit)
         # Read the queues in a separate statement. If they were read inside the commit, the server would hold
@@ -489,7 +496,7 @@ class PostgresStore(PackedLog):
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         if self._format < STORE_FORMAT:
-            raise needs_upgrade(self.settings.label)
+            raise needs_migration(self.settings.label)
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedDatabase | None:

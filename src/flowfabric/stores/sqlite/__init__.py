@@ -2,7 +2,6 @@
 
 from flowfabric.stores.sqlite.backup import back_up
 from flowfabric.stores.sqlite.preflight import migrate, pending
-from flowfabric.stores.sqlite.schema import FORMATS
 from flowfabric.stores.sqlite.store import SqliteStore, Statistics
 
-__all__ = ["FORMATS", "SqliteStore", "Statistics", "back_up", "migrate", "pending"]
+__all__ = ["SqliteStore", "Statistics", "back_up", "migrate", "pending"]

@@ -16,7 +16,7 @@ from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import applied_checksums, check_ownership, rows_with_retry
 from flowfabric.stores.tables import TABLES
 
-_COLUMN: Final = "clock_reached_ms"
+_COLUMN: Final = "clock_seen_ms"
 _FENCED_COLUMN: Final = "clock_fenced_ms"
 _LAST_VERSION: Final = " UNION ALL ".join(f"SELECT max(version) AS version FROM {table}" for table in TABLES)
 

@@ -7,7 +7,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import needs_migration
 from flowfabric.stores.sqlite import filesystem
 from flowfabric.stores.sqlite.copy import pass_fence
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Connection, Driver, default_driver, is_safe_to_share
@@ -83,7 +83,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     wal_pages_max: int
     busy_timeout_ms: int
     allow_clock_offset: bool
-    upgrade: bool = True
     fence_id: int = 0
     """The id of the fence through which the file is opened, or 0; see ``copy.py``."""
 
@@ -117,12 +116,12 @@ class OpenFile:
     scan_reader: Connection | None = None
     _has_large_cache = False
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, *, for_reading: bool = False) -> None:
         path, in_file = settings.path, settings.path != MEMORY
         self._lock = FileLock(path, settings.driver) if in_file else None
         self.replaced: errors.StoreReplaced | None = None
         try:
-            self.writer, self._identity, view = _open_writer(settings, self._lock)
+            self.writer, self._identity, view = _open_writer(settings, self._lock, for_reading=for_reading)
         except BaseException:
             self._release_lock()
             raise
@@ -193,7 +192,7 @@ class OpenFile:
 
 
 def _open_writer(
-    settings: Settings, lock: FileLock | None
+    settings: Settings, lock: FileLock | None, *, for_reading: bool
 ) -> tuple[Connection, FileIdentity | None, str | None]:
     """Open the write connection.
 
@@ -208,7 +207,7 @@ def _open_writer(
     try:
         view = None
         if not settings.fence_id:
-            count = len(MIGRATIONS) if settings.upgrade else _migrations_without_upgrade(connection, path)
+            count = _usable_migrations(connection, path, for_reading=for_reading)
             view = EARLIER_VIEWS.get(count)
             migrate_connection(connection, path, MIGRATIONS[:count])
         for pragma in (
@@ -240,12 +239,12 @@ def _open_writer(
     return connection, identity, view
 
 
-def _migrations_without_upgrade(connection: Connection, path: str) -> int:
-    """Return how many migrations the file has, or gets if it is new. Refuse a format that cannot be read."""
+def _usable_migrations(connection: Connection, path: str, *, for_reading: bool) -> int:
+    """Return how many migrations the file has, or gets if it is new. Refuse a format that cannot be used."""
     check_ownership(connection, path)
     applied = len(MIGRATIONS) - len(pending_migrations(connection, path, MIGRATIONS))
-    if applied not in (0, *EARLIER_VIEWS, len(MIGRATIONS)):
-        raise needs_upgrade(path)
+    if applied not in (0, len(MIGRATIONS)) and not (for_reading and applied in EARLIER_VIEWS):
+        raise needs_migration(path)
     return applied or len(MIGRATIONS)
 
 

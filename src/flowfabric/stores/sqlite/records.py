@@ -50,7 +50,7 @@ _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table
 # The clock row and all records are read in one statement, so that they come from one snapshot. The unary plus
 # hides a column's declared type, so that converters registered with sqlite3 do not alter the values. The
 # cross join makes SQLite iterate over the requested keys and look up each record.
-_LOAD: Final = "SELECT NULL, +clock_reached_ms, +clock_offset_ms FROM state" + "".join(
+_LOAD: Final = "SELECT NULL, +clock_seen_ms, +clock_offset_ms FROM state" + "".join(
     f" UNION ALL SELECT +{table}.key, +version, +data "
     f"FROM json_each(?) AS wanted CROSS JOIN {table} {BY_KEY[table]} ON {table}.key = wanted.value"
     for table in TABLES
@@ -91,7 +91,7 @@ class State(msgspec.Struct, frozen=True):
 def read_state(connection: Connection) -> State:
     """Read the latest commit and event numbers, the latest time seen by a commit, and the clock offset."""
     ((last_commit, last_event, mark_ms, offset_ms),) = connection.rows(
-        "SELECT +last_commit, +last_event, +clock_reached_ms, +clock_offset_ms FROM state"
+        "SELECT +last_commit, +last_event, +clock_seen_ms, +clock_offset_ms FROM state"
     )
     return State(last_commit, last_event, mark_ms, offset_ms)
 
@@ -226,7 +226,7 @@ def apply_commit(
         )
     _write_frames(connection, commit)
     connection.run(
-        "UPDATE state SET last_commit = ?, last_event = ?, clock_reached_ms = ?, "
+        "UPDATE state SET last_commit = ?, last_event = ?, clock_seen_ms = ?, "
         "notices = substr(? || notices, 1, ?)",
         (
             number,
@@ -438,4 +438,4 @@ def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: in
 
 def set_clock_offset(connection: Connection, offset_ms: int) -> None:
     """Shift the store's clock, and forget the latest time seen so that a test can set the clock back."""
-    connection.run("UPDATE state SET clock_offset_ms = ?1, clock_reached_ms = 0", (offset_ms,))
+    connection.run("UPDATE state SET clock_offset_ms = ?1, clock_seen_ms = 0", (offset_ms,))

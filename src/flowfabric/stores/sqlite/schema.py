@@ -180,6 +180,10 @@ _FORMAT_6: Final = """
 ALTER TABLE state RENAME COLUMN clock_highest_ms TO clock_reached_ms;
 """
 
+_FORMAT_7: Final = """
+ALTER TABLE state RENAME COLUMN clock_reached_ms TO clock_seen_ms;
+"""
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
@@ -190,16 +194,16 @@ MIGRATIONS: Final = (
     Migration(7, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4),
     Migration(8, "format 5: records of retries that older programs would misread", _FORMAT_5),
     Migration(9, "format 6: leases of shielded steps, which older programs would end", _FORMAT_6),
+    Migration(10, "format 7: fields and bulk actions that older programs would drop", _FORMAT_7),
 )
-FORMATS: Final = {1: 1, 5: 2, 6: 3, 7: 4, 8: 5, 9: 6}
+FORMATS: Final = {1: 1, 5: 2, 6: 3, 7: 4, 8: 5, 9: 6, 10: 7}
 """The store formats, by the number of the migration with which each begins."""
 
 FORMAT_3_MIGRATIONS: Final = 6
 """The number of migrations that a file of format 3 has."""
 EARLIER_VIEWS: Final = {
-    6: "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_reached_ms FROM main.state",
-    7: "CREATE TEMP VIEW state AS SELECT *, clock_latest_ms AS clock_reached_ms FROM main.state",
-    8: "CREATE TEMP VIEW state AS SELECT *, clock_highest_ms AS clock_reached_ms FROM main.state",
+    count: f"CREATE TEMP VIEW state AS SELECT *, clock_{word}_ms AS clock_seen_ms FROM main.state"
+    for count, word in {6: "peak", 7: "latest", 8: "highest", 9: "reached"}.items()
 }
 """The statement that lets one connection read an earlier format as it is, by its number of migrations."""
 

@@ -31,14 +31,14 @@ from flowfabric.core.records import Key
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import ERA, Commit, Conflict, Durability, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import needs_migration
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, Notices, notice_of
 from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.copy import FileFences
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Connection, Driver, default_driver
-from flowfabric.stores.sqlite.preflight import OpenFile, Settings
-from flowfabric.stores.sqlite.schema import MIGRATIONS
+from flowfabric.stores.sqlite.preflight import OpenFile, Settings, migrate, pending
+from flowfabric.stores.sqlite.schema import FORMATS, MIGRATIONS
 from flowfabric.stores.tables import writes_of
 lazy from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
 
@@ -85,7 +85,7 @@ class SqliteStore(PackedLog):
         wal_pages_max: checkpoint when the write-ahead log exceeds this many pages.
         busy_timeout_ms: how long to wait for another process's write lock.
         allow_clock_offset: accept a file whose clock was shifted by a test.
-        upgrade: whether ``open`` upgrades a store of an earlier format; see ``stores/formats.py``.
+        for_reading: whether ``open`` accepts an earlier format; see ``stores/formats.py``.
         clock: the store's clock. Pass your own to be notified when the host's clock is set back.
         driver: the SQLite driver. Defaults to apsw if it is installed.
     """
@@ -99,11 +99,12 @@ class SqliteStore(PackedLog):
         wal_pages_max: int = WAL_PAGES_MAX,
         busy_timeout_ms: int = BUSY_TIMEOUT_MS,
         allow_clock_offset: bool = False,
-        upgrade: bool = True,
+        for_reading: bool = False,
         clock: StoreClock | None = None,
         driver: Driver | None = None,
     ) -> None:
         self.path = path
+        self.for_reading = for_reading
         self.clock = clock or StoreClock()
         self._settings = Settings(
             path=path,
@@ -113,7 +114,6 @@ class SqliteStore(PackedLog):
             wal_pages_max=wal_pages_max,
             busy_timeout_ms=busy_timeout_ms,
             allow_clock_offset=allow_clock_offset,
-            upgrade=upgrade,
         )
         self._statistics = Statistics()
         self._lock = asyncio.Lock()
@@ -152,11 +152,23 @@ class SqliteStore(PackedLog):
         ((latest,),) = await self._read(lambda reader: reader.rows("SELECT max(number) FROM migration"))
         return bool(latest > MIGRATIONS[-1].number)
 
+    async def stored_format(self) -> int | None:
+        if self.path == MEMORY or not await asyncio.to_thread(os.path.exists, self.path):
+            return None
+        applied = len(MIGRATIONS) - len(await asyncio.to_thread(pending, self.path, self._settings.driver))
+        return max((found for first, found in FORMATS.items() if first <= applied), default=None)
+
+    async def migrations(self, *, apply: bool) -> tuple[str, ...]:
+        if self.path == MEMORY:
+            return ()
+        found = await asyncio.to_thread(migrate if apply else pending, self.path, self._settings.driver)
+        return tuple(f"{migration.number} {migration.name}" for migration in found)
+
     async def _open_in_thread(self) -> OpenFile:
         if self.path == MEMORY:
             return OpenFile(self._settings)
         thread = ThreadPoolExecutor(1, thread_name_prefix="flowfabric-commit")
-        opening = thread.submit(OpenFile, self._settings)
+        opening = thread.submit(OpenFile, self._settings, for_reading=self.for_reading)
         try:
             file = await asyncio.wrap_future(opening)
         except BaseException:
@@ -418,7 +430,7 @@ class SqliteStore(PackedLog):
     async def _transact[R](self, write: Callable[[Connection], R]) -> R:
         """Run ``write`` in a write transaction and return its result."""
         if self._file is not None and self._file.is_earlier_format:
-            raise needs_upgrade(self.path)
+            raise needs_migration(self.path)
         file = await self._begin()
         try:
             written = write(file.writer)

@@ -229,8 +229,7 @@ class BorrowedFile:
     def _require_current_schema(self) -> None:
         if pending_migrations(self._connection, self._path, MIGRATIONS):
             raise errors.StoreUnusable(
-                f"{self._path} has not been migrated to this version. Run `flowfabric migrate`, "
-                "or start FlowFabric once."
+                f"{self._path} has not been migrated to this version. Run `flowfabric migrate`."
             )
 
 

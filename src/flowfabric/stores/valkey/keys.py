@@ -18,7 +18,7 @@ from flowfabric.core.records import Key
 from flowfabric.stores.keys import prefix_bounds
 
 SLOTS: Final = 16_384
-STATE: Final = "state_6"
+STATE: Final = "state_7"
 """The name of the key of a shard's state. Each store format has its own; see ``upgrade.py``."""
 FENCED_STATE: Final = "copy_"
 """The start of that key's name behind a fence, before the fence's id; see ``copy.py``."""

@@ -9,7 +9,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
-from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_migration
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.copy import require_no_fence
 from flowfabric.stores.valkey.errors import NOT_ALLOWED
@@ -23,6 +23,7 @@ from flowfabric.stores.valkey.upgrade import (
     FORMAT_4_LAYOUT,
     FORMAT_4_STATE,
     FORMAT_5_STATE,
+    FORMAT_6_STATE,
     LAYOUT,
     READABLE_LAYOUTS,
     STATES,
@@ -223,24 +224,29 @@ class StoredLayout(NamedTuple):
 
 
 async def prepare(
-    client: Client, *, allow_clock_offset: bool, may_upgrade: bool = True, is_durable: bool = True
+    client: Client, *, allow_clock_offset: bool, for_reading: bool = False, is_durable: bool = True
 ) -> Shards:
-    """Load the Lua library, create or upgrade the store if needed, and return its shards.
+    """Load the Lua library, create the store if needed, and return its shards.
 
     Servers that are not durable are expected to restart empty, so a missing shard is accepted on them.
 
     Raises:
         StoreCorrupt: some of the store's shards are missing.
         StoreUnusable: the store was created by a newer FlowFabric version, has a different number of shards
-            than requested, has a clock that was shifted by a test, or cannot be read without an upgrade.
+            than requested, has a clock that was shifted by a test, or needs a migration.
         StoreError: a server rejected a command.
     """
     settings = client.settings
     stored = await _read_layout(client)
+    is_earlier = stored is not None and stored.layout != LAYOUT
+    if stored is not None and is_earlier:
+        is_readable = READABLE_LAYOUTS.get(stored.state) == stored.layout
+        if not (for_reading and is_readable):
+            raise needs_migration(settings.label)
     try:
         await client.load_library()
     except errors.StoreUnusable, errors.StoreFull:
-        if may_upgrade or stored is None or stored.layout == LAYOUT or not await use_earlier_library(client):
+        if not (is_earlier and await use_earlier_library(client)):
             raise
     if stored is None:
         # Write only if the store is new. A server that is out of memory rejects writes, but an existing store
@@ -264,11 +270,6 @@ async def prepare(
             f"the clock of {settings.label} was shifted by {stored.clock_offset_ms} ms in a test. "
             "Use a prefix that no test has used."
         )
-    if may_upgrade and stored.layout != LAYOUT:
-        await upgrade(client, Shards(settings.prefix, stored.shards), stored.layout)
-        stored = StoredLayout(STATE, LAYOUT, stored.shards, stored.clock_offset_ms)
-    if READABLE_LAYOUTS.get(stored.state) != stored.layout:
-        raise needs_upgrade(settings.label)
     shards = Shards(settings.prefix, stored.shards, state=stored.state)
     marked = shards.all[1:] if is_durable and stored.layout >= FORMAT_4_LAYOUT else []
     for shard, layout in zip(marked, await _read_field(client, marked, "layout"), strict=True):
@@ -279,7 +280,7 @@ async def prepare(
 
 async def _require_unused(client: Client, shard_count: int) -> None:
     """Raise ``StoreCorrupt`` if a store looks new only because its home shard is missing."""
-    for state in (STATE, FORMAT_5_STATE, FORMAT_4_STATE):
+    for state in (STATE, FORMAT_6_STATE, FORMAT_5_STATE, FORMAT_4_STATE):
         home, *others = Shards(client.settings.prefix, shard_count, state=state).all
         # Read the layout again, because another process may have created and used the store meanwhile.
         counters = await _read_field(client, others, "commits")
@@ -309,9 +310,9 @@ async def _read_layout(client: Client) -> StoredLayout | None:
     async def read(state: str) -> StoredLayout | None:
         reading = ("HMGET", home.tag + state, "layout", "shards", "clock_offset_ms")
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
-        return (
-            StoredLayout(state, int(layout), int(shards), int(offset_ms or 0)) if layout and shards else None
-        )
+        if not (layout and shards and shards.isdigit()):
+            return None
+        return StoredLayout(state, int(layout), int(shards), int(offset_ms or 0))
 
     stored = await read(STATE)
     if stored is None:
@@ -333,8 +334,8 @@ async def _read_layout(client: Client) -> StoredLayout | None:
 def _require_layout(layout: int, shards: int, settings: Settings) -> None:
     if not FORMAT_1_LAYOUT <= layout <= LAYOUT:
         raise errors.StoreUnusable(
-            f"{settings.label} has layout {layout}, but this version supports layout {LAYOUT}. Use the "
-            "FlowFabric version that created the store, or choose another prefix."
+            f"{settings.label} was written by a newer version of FlowFabric (its layout is {layout}, but "
+            f"this version supports up to {LAYOUT}). Upgrade FlowFabric, or choose another prefix."
         )
     if settings.shards not in (None, shards):
         raise errors.StoreUnusable(
@@ -385,8 +386,8 @@ async def _migrations(settings: Settings, *, apply: bool) -> tuple[str, ...]:
             if not str(error.__cause__).startswith(NOT_ALLOWED):
                 raise
             _logger.warning(
-                "this user may not read the store %s, so its format is neither checked nor upgraded. "
-                "The first worker or server upgrades it, or `flowfabric migrate` as their user.",
+                "this user may not read the store %s, so its format is neither checked nor migrated. "
+                "Run `flowfabric migrate` again as the workers' user.",
                 settings.label,
             )
             return steps

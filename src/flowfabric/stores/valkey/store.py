@@ -38,7 +38,7 @@ from flowfabric.stores.base import (
     take_beside,
 )
 from flowfabric.stores.clock import ServerTime, StoreClock
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import needs_migration
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
@@ -61,7 +61,15 @@ from flowfabric.stores.valkey.keys import (
     text_range,
 )
 from flowfabric.stores.valkey.notifications import ChangeListener
-from flowfabric.stores.valkey.preflight import EXISTING_STORE_LEVEL, attest, prepare, warn_of_risks
+from flowfabric.stores.valkey.preflight import (
+    EXISTING_STORE_LEVEL,
+    attest,
+    migrate,
+    pending,
+    prepare,
+    store_format,
+    warn_of_risks,
+)
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
 from flowfabric.stores.valkey.settings import Settings
 from flowfabric.stores.valkey.upgrade import LAYOUT
@@ -90,7 +98,7 @@ class ValkeyStore(PackedLog):
     Args:
         settings: the connection and durability settings.
         allow_clock_offset: accept a prefix whose clock was shifted by a test.
-        upgrade: whether ``open`` upgrades a store of an earlier format; see ``stores/formats.py``.
+        for_reading: whether ``open`` accepts an earlier format; see ``stores/formats.py``.
         clock: a clock to use instead of the servers' clocks.
     """
 
@@ -99,14 +107,14 @@ class ValkeyStore(PackedLog):
         settings: Settings,
         *,
         allow_clock_offset: bool = False,
-        upgrade: bool = True,
+        for_reading: bool = False,
         clock: StoreClock | None = None,
     ) -> None:
         self.settings = settings
         self.clock = clock or StoreClock()
         self.statistics = Statistics()
         self._allow_clock_offset = allow_clock_offset
-        self._upgrade = upgrade
+        self.for_reading = for_reading
         self._fence_id = 0
         self._shards = Shards(settings.prefix, 1)
         self._server_time = ServerTime()
@@ -144,7 +152,7 @@ class ValkeyStore(PackedLog):
             self._shards = await prepare(
                 self._client,
                 allow_clock_offset=self._allow_clock_offset,
-                may_upgrade=self._upgrade,
+                for_reading=self.for_reading,
                 is_durable=durability.level != "D0",
             )
         self._server_time.forget()
@@ -166,6 +174,12 @@ class ValkeyStore(PackedLog):
         home = self._shards.home
         [[layout]] = await self._client.read(home.slot, ("HMGET", home.state, "layout"))
         return int(layout or 0) > LAYOUT
+
+    async def stored_format(self) -> int | None:
+        return await store_format(self.settings)
+
+    async def migrations(self, *, apply: bool) -> tuple[str, ...]:
+        return await (migrate if apply else pending)(self.settings)
 
     async def close(self) -> None:
         changes, self._changes = self._changes, None
@@ -461,7 +475,7 @@ class ValkeyStore(PackedLog):
 
     async def commit(self, commit: Commit) -> int | None:
         if self._shards.is_earlier_format:
-            raise needs_upgrade(self.settings.label)
+            raise needs_migration(self.settings.label)
         if commit.takes and (self.settings.cluster or not self._shards.is_single):
             return await take_beside(commit, self._write(commit, []), self.take(commit.takes))
         return await self._write(commit, commit.takes)
@@ -570,7 +584,7 @@ class ValkeyStore(PackedLog):
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         if self._shards.is_earlier_format:
-            raise needs_upgrade(self.settings.label)
+            raise needs_migration(self.settings.label)
         home = self._shards.home
         arguments: list[records.Argument] = [trimmed, upto]
         for sequence, data, topics, before in rewrites:

@@ -1,16 +1,18 @@
-"""Upgrade of a Valkey store from storage formats 1 to 5 to format 6. Records are not changed.
+"""Upgrade of a Valkey store from storage formats 1 to 6 to format 7. Records are not changed.
 
 First, each shard's state key is moved, so that an older FlowFabric version that is still running fails before
-it writes. Formats 2 to 5 need nothing more. Format 1 had one event stream per family and one index per kind
-of timer; these are converted in small atomic steps. The layout number is updated last, so the next process to
-open the store resumes an interrupted upgrade.
+it writes. Formats 2 to 6 need nothing more. Format 1 had one event stream per family and one index per kind
+of timer; these are converted in small atomic steps. The layout number is updated last, so that an interrupted
+upgrade can be repeated.
 """
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
+from flowfabric import errors
 from flowfabric.core.earlier_retention import FLOW_SCOPE
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, RETENTION
@@ -25,7 +27,8 @@ FORMAT_2_LAYOUT: Final = 5
 FORMAT_3_LAYOUT: Final = 6
 FORMAT_4_LAYOUT: Final = 7
 FORMAT_5_LAYOUT: Final = 8
-LAYOUT: Final = 9
+FORMAT_6_LAYOUT: Final = 9
+LAYOUT: Final = 10
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
 """The names that the key of a shard's state had in versions 2 and 3 of the key layout.
@@ -37,15 +40,23 @@ FORMAT_2_STATE: Final = "shard"
 FORMAT_3_STATE: Final = "shard_state"
 FORMAT_4_STATE: Final = "state_4"
 FORMAT_5_STATE: Final = "state_5"
-STATES: Final = (FORMAT_2_STATE, FORMAT_3_STATE, FORMAT_4_STATE, FORMAT_5_STATE, STATE)
+FORMAT_6_STATE: Final = "state_6"
+STATES: Final = (FORMAT_2_STATE, FORMAT_3_STATE, FORMAT_4_STATE, FORMAT_5_STATE, FORMAT_6_STATE, STATE)
 """The keys through which an upgrade moves a shard's state, in order."""
 READABLE_LAYOUTS: Final = {
     FORMAT_3_STATE: FORMAT_3_LAYOUT,
     FORMAT_4_STATE: FORMAT_4_LAYOUT,
     FORMAT_5_STATE: FORMAT_5_LAYOUT,
+    FORMAT_6_STATE: FORMAT_6_LAYOUT,
     STATE: LAYOUT,
 }
 """The layouts that can be read without an upgrade, by their state keys."""
+NEEDS_NEWER: Final = "this store has format 7 (layout 10), so a newer FlowFabric is needed: 0.4.0 or later"
+"""The text that replaces the number of shards in the retired state of format 6.
+
+A process of that format quotes it when it fails to start. Its own message for a later layout would send the
+operator to the version that created the store, or to another prefix.
+"""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -60,21 +71,24 @@ def later_formats(layout: int) -> list[int]:
     """Return the store formats that a store with this layout has yet to reach.
 
     >>> later_formats(FORMAT_1_LAYOUT), later_formats(FORMAT_4_LAYOUT)
-    ([2, 3, 4, 5, 6], [5, 6])
+    ([2, 3, 4, 5, 6, 7], [5, 6, 7])
     """
-    layouts = {2: FORMAT_2_LAYOUT, 3: FORMAT_3_LAYOUT, 4: FORMAT_4_LAYOUT, 5: FORMAT_5_LAYOUT, 6: LAYOUT}
-    return [number for number, later in layouts.items() if later > layout]
+    layouts = (FORMAT_2_LAYOUT, *READABLE_LAYOUTS.values())
+    return [number for number, later in enumerate(layouts, 2) if later > layout]
 
 
 async def move_state(client: Client, shard: Keys) -> None:
     """Move a shard's counters from any older state key to the current key, locking out older versions."""
-    # The counters pass through the keys of formats 3 to 5. A process of those formats that starts meanwhile
+    # The counters pass through the keys of formats 3 to 6. A process of those formats that starts meanwhile
     # would otherwise find no counters, and take the store for a new one.
     format_3_state = shard.tag + FORMAT_3_STATE
     for name in EARLIER_STATES:
         await client.invoke(shard.slot, "move_state", [format_3_state, shard.tag + name], [])
     for older, newer in pairwise(STATES):
         await client.invoke(shard.slot, "retire_state", [shard.tag + newer, shard.tag + older], [LAYOUT])
+    if not shard.shard:
+        with suppress(errors.StoreFull):  # A full server must still be migrated, so that work can free it.
+            await client.write(shard.slot, ("HSET", shard.tag + FORMAT_6_STATE, "shards", NEEDS_NEWER))
 
 
 async def use_earlier_library(client: Client) -> bool:
