@@ -2,7 +2,7 @@
 
 From the stored records, the auditor derives which index rows, attempts, waitpoints, signals, frames and
 events must exist, and compares that with the store. It looks for both missing and orphaned index rows, except
-in ``turns``, where a process of 0.2.0 causes both without harm.
+in ``turns``, where release 0.2.0 may have left both without harm.
 
 Everything is read in pages of bounded size, and the records of a page are checked concurrently, so that a
 database server receives their reads in batches. A live store changes while it is read, so each apparent

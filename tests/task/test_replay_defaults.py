@@ -12,7 +12,7 @@ from flowfabric.contracts.flows import ReplayFlowArgs
 from flowfabric.core.records import Bulk, spread_identity
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.errors import ReplayNotAllowed
-from tests.support.simulations import everywhere, on, steady_dump
+from tests.support.simulations import everywhere, steady_dump
 
 
 @pytest.fixture
@@ -139,34 +139,3 @@ async def test_the_members_of_a_flow_follow_the_same_rule(ff, sim, shop, by):
     await (ff.engine.execute(ReplayFlowArgs(flow_id=run.flow_id)) if by == "flow" else ff.runs().replay())
     await sim.settle()
     assert sorted(shop.done) == ["charge refund", "ship", "ship"]
-
-
-@pytest.fixture
-def _earlier_server(ff, sim, monkeypatch):
-    """Treat the server as one of 0.2.0, which takes no replay without a choice."""
-    commands = ff.engine._commands
-    send = commands.send
-
-    async def send_with_choice(command, *rest):
-        assert getattr(command, "keep_journal", False) is not None
-        return await send(command, *rest)
-
-    monkeypatch.setattr(commands, "send", send_with_choice)
-    monkeypatch.setattr(ff.engine, "_has_replay_defaults", False)
-
-
-@on("http")
-@pytest.mark.usefixtures("_earlier_server")
-async def test_the_client_makes_the_choice_for_an_earlier_server(ff, sim, shop):
-    *runs, closed, failed = await ended(ff, sim, shop, *REPLAYED, "on_end", "failed")
-    for run, expected in zip(runs, REPLAYED.values(), strict=True):
-        await run.replay()
-        await sim.advance(60)
-        assert shop.done == expected
-        shop.done.clear()
-    for run, new in ((closed, None), (failed, "other")):
-        with pytest.raises(ReplayNotAllowed):
-            await run.replay(input=new)
-    assert await ff.runs(kind="order").replay() == 1
-    await sim.settle()
-    assert (shop.done, [one.code for one in sim.warnings]) == (["ship"], ["version_outdated"])

@@ -5,7 +5,7 @@ limit is rejected and only increments the breach count, unless the report sets `
 A limit of 0 means unlimited.
 """
 
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -89,10 +89,6 @@ class BudgetExists(Outcome, tag="AlreadySatisfied"):
 CreateBudgetResult: TypeAlias = BudgetCreated | BudgetExists
 
 
-PER_MARK_MS: Final = 1
-"""A ``reset_interval_ms`` that means nothing beside ``per_ms``, and that a server of 0.2.0 refuses."""
-
-
 class CreateBudgetArgs(Command[CreateBudgetResult]):
     """Create a budget. ``dimensions``, ``hard_limits`` and ``soft_limits`` are parallel lists.
 
@@ -132,8 +128,7 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
         """Check that the lists have equal lengths, dimensions are unique and the period is valid."""
         require_parallel(self.dimensions, hard_limits=self.hard_limits, soft_limits=self.soft_limits)
         require_distinct(self.dimensions)
-        is_marked = self.per_ms and self.reset_interval_ms == PER_MARK_MS
-        if 0 < self.reset_interval_ms < BUDGET_PERIOD_MS_MIN and not is_marked:
+        if 0 < self.reset_interval_ms < BUDGET_PERIOD_MS_MIN:
             raise InvalidInput(
                 field="reset_interval_ms",
                 value=self.reset_interval_ms,
@@ -145,7 +140,7 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
         if self.per_ms < BUDGET_PERIOD_MS_MIN:
             rule = "at least one second"
             raise InvalidInput(field="per", value=f"{self.per_ms} ms", rule=rule, rule_is="condition")
-        if self.reset_interval_ms and not is_marked:
+        if self.reset_interval_ms:
             rule = "given without reset_every, because amounts either expire one by one or are reset together"
             raise InvalidInput(field="per", value=f"{self.per_ms} ms", rule=rule, rule_is="condition")
         if self.on_hard_limit is OnHardLimit.CANCEL:

@@ -1,4 +1,4 @@
-"""A run's tenant, which is stored as a tag: earlier releases keep a tag, whereas they would drop a field.
+"""A run's tenant, which is stored as a tag.
 
 The submitter resolves the tenant, so inheriting it needs no load. The tag cannot be edited, because a running
 handler and its children would keep the old tenant.

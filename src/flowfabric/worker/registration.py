@@ -137,7 +137,6 @@ class Registration:
             runs_duties=bool(notifier.subscribers(DUTY_RANKS)),
             # The engine of a server's client removes nothing.
             own_retention=getattr(self._engine, "own_retention", None),
-            reads_stored_retention=True,
             stuck_slots=self._stuck_slots,
         )
         if current != self._worker:

@@ -510,8 +510,7 @@ def test_a_task_may_join_with_permission_while_others_start(app, ff):
 
 
 @pytest.mark.parametrize("error", [StopIteration, KeyError])
-def test_a_failure_without_a_stored_result_is_announced_once(app, ff, did, monkeypatch, error):
-    monkeypatch.setattr("flowfabric.core.rules.shared.failure_hooks.REPORTED", ())  # as in an older server
+def test_a_failure_without_a_stored_result_is_announced_once(app, ff, did, error):
     attach(app, ff)
     signals.task_failure.connect(lambda exception, **_: did.append(type(exception)), weak=False)
 
@@ -521,7 +520,8 @@ def test_a_failure_without_a_stored_result_is_announced_once(app, ff, did, monke
 
     job.apply_async(task_id="x" * 300)
     with ff.worker():
-        block_until(lambda: ff.runs(kind="celery.report:celery", state="completed").count())
+        block_until(lambda: ff.runs(state="failed").count())
+        assert ff.runs(kind="celery.report:celery").count() == 0
     assert did == [error]
 
 

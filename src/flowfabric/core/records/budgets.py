@@ -83,8 +83,8 @@ class Budget(Record):
     def per_ms(self) -> int:
         """The time for which an amount counts after it is settled, or 0 if it counts until a reset.
 
-        It is kept among the declared values, because 0.2.0 would drop a field. With it, ``next_reset_at`` is
-        the time at which amounts next expire.
+        It is kept among the declared values. With it, ``next_reset_at`` is the time at which amounts next
+        expire.
         """
         return 0 if self.settings is None else int(self.settings.declared.get(PER, 0))
 

@@ -656,7 +656,7 @@ class Execution(Record, rename=SHORT_NAMES):
     edition: int = 1
     """The earliest edition of the workers that have claimed the execution since a claim began its journal.
 
-    A release up to 0.2.0 drops the field at its next write, so the execution then ends by that one's rules.
+    A release up to 0.2.0 dropped the field when it wrote, so the execution then ends by its rules.
     It has no meaning while ``version`` is 0.
     """
     background_failures: tuple[tuple[str, str], ...] = ()
@@ -668,7 +668,7 @@ class Execution(Record, rename=SHORT_NAMES):
     left_step_names: tuple[tuple[str, bool], ...] = ()
     """The first own names in the journal's latest list of left steps, each with ``LeftStep.is_lost``."""
     expects_cleanup: bool = False
-    """Whether clean-up steps are the reason for ``expects_compensation``, which 0.2.0 honours too."""
+    """Whether clean-up steps are the reason for ``expects_compensation``."""
     has_seen_cleanup: bool = False
     """Whether a worker has seen a clean-up call, and no step has ended since."""
     has_cleaned_up: bool = False

@@ -29,9 +29,9 @@ class FailingCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 class FailingMarker(Record):
     """The source of a failing execution's index rows.
 
-    Processes of earlier releases drop ``Execution.failing`` and leave this record, so readers check it
-    against the execution, and a duty removes it. Its key is not under the execution's id, where their
-    deletions would fail on it, and it has no text of the user's, since it may outlast a deletion.
+    An earlier release may have dropped ``Execution.failing`` and left this record, so readers check it
+    against the execution, and a duty removes it. Its key is not under the execution's id, and it has no text
+    of the user's, since it may outlast a deletion.
     """
 
     KIND = "failing"

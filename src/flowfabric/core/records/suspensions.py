@@ -121,7 +121,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     discarded: tuple[DiscardedVote, ...] = ()
     """The latest votes that have stopped counting.
 
-    This and ``edited_by`` are only shown, and decide nothing, because release 0.2.0 drops them.
+    This and ``edited_by`` are only shown, and decide nothing.
     """
 
     @property

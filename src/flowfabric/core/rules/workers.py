@@ -88,7 +88,6 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         draining=args.draining,
         runs_duties=args.runs_duties,
         own_retention=args.own_retention,
-        reads_stored_retention=args.reads_stored_retention,
         stuck_slots=dict(sorted(args.stuck_slots.items())),
     )
     work.add(worker)

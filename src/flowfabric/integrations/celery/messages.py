@@ -131,7 +131,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def retried(self, first: Message, message: Message, retry: int) -> Progress:
         """Return the progress for an attempt with another message."""
         old, new = msgspec.structs.asdict(first), msgspec.structs.asdict(message)
-        del new["headers"], new["has_new_id"]  # A worker of 0.2.0 could not apply the latter.
+        del new["headers"], new["has_new_id"]  # The latter counts only in the first message.
         fields = {name: value for name, value in new.items() if value != old[name]}
         headers = {
             name: value for name, value in message.headers.items() if first.headers.get(name, ...) != value

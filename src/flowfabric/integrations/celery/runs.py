@@ -28,7 +28,7 @@ from flowfabric.contracts.base import Command
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.states import AttemptType, PublicState
-from flowfabric.core.policies import EXPECTED_ERROR, REPORTED, SELF_REPORTED
+from flowfabric.core.policies import EXPECTED_ERROR, SELF_REPORTED
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.exceptions import Retry, mark_logged, mark_reported
 from flowfabric.handlers.failures import Failure
@@ -179,8 +179,6 @@ class Runs:
 
     async def report(self, failure: Failure[Message]) -> None:
         """Tell Celery of a run that has ended without its knowledge, unless it has been replayed since."""
-        if failure.state == "failed" and failure.category in REPORTED:
-            return  # An older server, which does not know the category, has stored this hook.
         view = await self._app.run(failure.execution_id).view()
         if failure.generation in (None, view.generation):
             lease = leased_engine().lease

@@ -72,8 +72,6 @@ async def read_server(request: ApiRequest) -> Response:
             "store": durability.store,
             "store_format": STORE_FORMAT,
             "durability": durability.level,
-            "notices": True,
-            "replay_defaults": True,
             "name": request.principal.name,
             "namespace": request.namespace,
             "roles": sorted(request.principal.roles),

@@ -129,9 +129,7 @@ class PaidCall(ReserveBlock):
                 )
                 await engine.execute(hold, namespace=namespace)
             except Exception as error:  # noqa: BLE001 - the response must not be lost
-                # A server of 0.2.0 does not know the operation, and creates no budget that it would affect.
-                if not (isinstance(error, errors.InvalidInput) and error.field == "operation"):
-                    log.warning("A budget of %s could not be held: %s", self._name, summary(error))
+                log.warning("A budget of %s could not be held: %s", self._name, summary(error))
 
     def cost_at_least(self, **amounts: int) -> None:
         """State a lower bound of the cost, which counts if it exceeds the reservation."""

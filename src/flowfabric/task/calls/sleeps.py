@@ -1,6 +1,5 @@
 """Sleeping until a time that the journal records."""
 
-from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import Role
 from flowfabric.task.journal.checks import Repetition
@@ -29,9 +28,7 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str, *, until_ms: int 
             now = await (journal.now() if stay is None else stay.start_of_sleep(journal, duration_ms))
             wake_at = now + duration_ms if until_ms is None else max(now, until_ms)
             is_short = stay is not None and wake_at > now and stay.admit(now, wake_at)
-            # A journal of an earlier format may be on an earlier server, which would not record the sleep.
-            may_share_commit = wake_at > now and journal.claim.journal_format >= FORMAT_4
-            if may_share_commit and call.is_alone and not call.branch.is_in_step:
+            if wake_at > now and call.is_alone and not call.branch.is_in_step:
                 # Nothing else is running, so the commit that releases the lease can record the sleep.
                 await runtime.waits.until_over(
                     Wait(wake_at=wake_at, sleep_key=journal_key, is_short=is_short)

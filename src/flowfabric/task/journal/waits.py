@@ -546,10 +546,7 @@ class Waits:
             ended: list[tuple[Wait, JournalEntry | None]] = [
                 (by_key[entry.name, entry.ordinal], self._journal.keep(entry)) for entry in outcome.entries
             ]
-        # A server of 0.2.0 returns a wait for headroom without the fields that it does not know.
-        fitting = {(one.budget_id, one.dimension, one.amount) for one in outcome.headroom}
-        with_room = (one for one in headrooms if (one.budget_id, one.dimension, one.amount) in fitting)
-        over = {*outcome.child_groups, *with_room, *outcome.executions, *outcome.values}
+        over = {*outcome.child_groups, *outcome.headroom, *outcome.executions, *outcome.values}
         ended += [
             (wait, None)
             for wait in waits

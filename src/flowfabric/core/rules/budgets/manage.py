@@ -261,7 +261,7 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
     """Return the time of the budget's next reset, or None if it is never reset.
 
     Reset times are computed from the budget's creation time, so they never drift. A budget with ``per`` is
-    due at these times too, so that it is still reset if only processes of 0.2.0 are left.
+    due at these times too, so that a settlement seldom has to write the budget to bring that time forward.
     """
     interval_ms = budget.reset_interval_ms
     if not interval_ms:

@@ -8,8 +8,7 @@
 - A nested reservation ignores promises, and one that cannot fit beside the stalled reservations gets none.
   So promises add no deadlock; see ``stalls``.
 
-Without promises, each settlement would wake other executions for the same room. They are not stored as
-reservations, because 0.2.0 would count an unknown reservation as spent, whereas it drops a promise.
+Without promises, each settlement would wake other executions for the same room.
 
 With ``per``, a step's second call goes first. A call beside a running step joins the queue when its run
 suspends, or goes first after a window (at most a minute). A request that the block around it has not reserved

@@ -196,7 +196,7 @@ def _is_limit(setting: str) -> bool:
 def _declared_values(args: CreateBudgetArgs) -> dict[str, SettingValue]:
     hard = dict(zip(args.dimensions, args.hard_limits, strict=True))
     values = _values(args, hard, dict(zip(args.dimensions, args.soft_limits, strict=True)))
-    # A process of 0.2.0 ignores `per`, and resets the budget at that interval instead.
+    # The interval only makes the budget due; see `next_reset_at`.
     return values | {PER: args.per_ms, "reset_interval_ms": args.per_ms} if args.per_ms else values
 
 
