@@ -327,8 +327,8 @@ async def test_a_secret_in_an_error_is_neither_shown_nor_found(ff, sim):
 
 
 @on("memory", "http")
-async def test_failing_runs_are_cancelled_without_a_stored_bulk_action(ff, sim, monkeypatch):
-    monkeypatch.setattr("flowfabric.client.each_run.PAGE_RUNS", 2)
+async def test_failing_runs_are_cancelled_by_a_stored_bulk_action(ff, sim, monkeypatch):
+    monkeypatch.setattr("flowfabric.engine.operations.bulk.ROUND", 2)
     runs = [await ff.submit("order", number) for number in range(5)]
     sleeper = await ff.submit("reminder")
     await sim.settle()
@@ -340,7 +340,7 @@ async def test_failing_runs_are_cancelled_without_a_stored_bulk_action(ff, sim, 
     assert await failing.cancel() == 4
     assert {await run.state() for run in runs} == {"cancelled"}
     assert await sleeper.state() == "delayed"
-    assert (await ff.engine.execute(ListBulksArgs())).bulks == ()
+    assert sorted(bulk.done for bulk in (await ff.engine.execute(ListBulksArgs())).bulks) == [0, 0, 1, 4]
 
 
 def test_a_sync_app_finds_failing_runs_and_runs_them_now():

@@ -1,11 +1,14 @@
 """``run_now`` ends the delay before a run's start or its next try, and bypasses nothing else."""
 
 import asyncio
+import uuid
 
 import pytest
 
 from flowfabric import Debounce, FlowFabric, RunFailed, Task, errors
+from flowfabric.contracts import BulkAct, DescribeBulkArgs, ExecutionFilter, ListBulksArgs, StartBulkArgs
 from flowfabric.contracts.blocking import PauseExecutionArgs, UnpauseExecutionArgs
+from flowfabric.engine.operations import bulk
 from tests.support.outage import HOUR_S, PATIENT, add_shop
 from tests.support.simulations import everywhere, on
 
@@ -274,7 +277,7 @@ async def test_a_handler_runs_another_run_now_only_once(ff, sim, provider):
 async def test_a_filter_visits_each_run_once_although_it_fails_again(
     ff, sim, provider, conditions, monkeypatch
 ):
-    monkeypatch.setattr("flowfabric.client.each_run.PAGE_RUNS", 2)
+    monkeypatch.setattr("flowfabric.engine.operations.bulk.ROUND", 2)
     for number in range(7):
         await ff.submit("order", number)
     sleeper = await ff.submit("reminder")
@@ -283,6 +286,42 @@ async def test_a_filter_visits_each_run_once_although_it_fails_again(
     await sim.settle()
     assert sorted(provider.calls) == sorted([*range(7)] * 2)
     assert await sleeper.state() == "delayed"
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("act", [BulkAct.RUN_NOW, BulkAct.CANCEL])
+async def test_a_worker_finishes_an_action_on_failing_runs_whose_caller_has_died(
+    ff, sim, provider, act, monkeypatch
+):
+    monkeypatch.setattr("flowfabric.engine.operations.bulk.ROUND", 2)
+    for number in range(7):
+        await ff.submit("order", number)
+    await sim.advance(1)
+    request = StartBulkArgs(
+        bulk_id=str(uuid.uuid4()), namespace=ff.namespace, act=act, filter=ExecutionFilter(failing=True)
+    )
+    assert (await ff.engine.execute(request)).state == "running"
+    await sim.advance(30)
+    finished = await ff.engine.execute(DescribeBulkArgs(bulk_id=request.bulk_id))
+    assert (finished.state, finished.done) == ("done", 7)
+    assert sorted(provider.calls) == sorted([*range(7)] * (2 if act is BulkAct.RUN_NOW else 1))
+
+
+async def test_a_batch_that_is_repeated_after_a_crash_uses_no_further_try(ff, sim, provider, monkeypatch):
+    await ff.submit("order", 1)
+    await sim.advance(1)
+
+    async def act_and_die(*arguments, act=bulk._act):
+        await act(*arguments)
+        monkeypatch.undo()
+        raise errors.StoreUnreachable
+
+    monkeypatch.setattr(bulk, "_act", act_and_die)
+    with pytest.raises(errors.StoreUnreachable):
+        await ff.runs(failing=True).run_now()
+    await sim.advance(30)
+    [finished] = (await ff.engine.execute(ListBulksArgs())).bulks
+    assert (finished.state, finished.done, provider.calls) == ("done", 1, [1, 1])
 
 
 async def test_skip_sleep_with_a_filter_needs_a_handler(ff, sim):

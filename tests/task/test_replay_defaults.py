@@ -9,9 +9,9 @@ from flowfabric import Flow, Task
 from flowfabric.contracts.bulk import AdvanceBulkArgs, BulkAct, StartBulkArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import ReplayFlowArgs
-from flowfabric.core.records import Bulk, spread_identity
-from flowfabric.engine.operations.lists import load_one
+from flowfabric.core.records import Bulk, key_for, spread_identity
 from flowfabric.errors import ReplayNotAllowed
+from flowfabric.stores.base import Change, Commit
 from tests.support.simulations import everywhere, steady_dump
 
 
@@ -109,7 +109,7 @@ async def test_the_state_or_a_choice_selects_completed_runs(ff, sim, shop, state
     assert shop.done == ["charge completed"]
 
 
-async def test_a_stored_replay_has_a_form_in_which_an_earlier_release_repeats_no_work(ff, sim, shop):
+async def test_a_replay_that_was_stored_in_two_forms_continues_in_its_full_one(ff, sim, shop):
     await ended(ff, sim, shop, "failed", "completed", "failed", "cancelled")
     bulk_id, orders = str(uuid.uuid4()), ExecutionFilter(kind="order")
     request = StartBulkArgs(
@@ -120,9 +120,13 @@ async def test_a_stored_replay_has_a_form_in_which_an_earlier_release_repeats_no
     view = await ff.engine.execute(request)
     assert (view.filter, view.skips_completed, view.restarts_rolled_back) == (orders, True, True)
 
-    bulk = await load_one(sim.engine.store, Bulk, spread_identity(bulk_id))
-    assert (bulk.request.keep_journal, bulk.request.filter) == (True, replace(orders, state="failed"))
-    assert bulk.progress.cursor is None
+    store, key = sim.engine.store, key_for(Bulk, spread_identity(bulk_id))
+    [(_, version, bulk)] = (await store.load([key])).rows
+    simpler = replace(request, keep_journal=True, filter=replace(orders, state="failed"))
+    progress = replace(bulk.progress, cursor=None, full_cursor=bulk.progress.cursor)
+    stored = replace(bulk, request=simpler, full_request=request, progress=progress)  # as 0.3.0 did
+    await store.commit(Commit(await store.now(), [Change(key, version, stored)], [], [], [], [], [], []))
+    assert (await ff.engine.execute(request)).filter == orders
     await sim.advance(120)
     assert (await ff.engine.execute(AdvanceBulkArgs(bulk_id=bulk_id))).done == 3
     assert shop.done == ["ship"] * 3

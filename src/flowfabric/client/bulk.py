@@ -7,10 +7,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from msgspec.structs import replace
-
 from flowfabric import errors
-from flowfabric.client.each_run import Progress, RunNowRequest, act_on_each, is_paged, run_all_now
 from flowfabric.client.run_calls import Sender, journalled
 from flowfabric.client.text_search import list_with_codecs, unreadable_note
 from flowfabric.contracts.bulk import AdvanceBulkArgs, BulkAct, BulkState, BulkView, StartBulkArgs
@@ -139,18 +136,12 @@ class Runs:
     async def run_now(self, *, skip_sleep: bool = False, reason: str = "") -> int:
         """End the delays of the matching runs, and return how many had one; see ``Run.run_now``.
 
-        This process acts on each run. If it is interrupted, call the method again.
+        Once started, the operation is finished by a worker or the server even if this process dies.
 
         Raises:
             InvalidInput: ``skip_sleep`` is set, and the selection names no handler.
         """
-
-        async def perform(sender: Sender) -> int:
-            now = await sender.now()
-            request = RunNowRequest(filter=self._filter, as_of=now, skip_sleep=skip_sleep, reason=reason)
-            return self._count_done("end the delay of", await run_all_now(sender, request))
-
-        return await journalled(self._sender, ("runs.run_now",), perform, int, (self._filter, skip_sleep))
+        return await self._act(BulkAct.RUN_NOW, skip_sleep, skip_sleep=skip_sleep, reason=reason)
 
     async def waive(self, reason: str = "") -> int:
         """Waive the matching runs that only strictness holds back, and return how many; see ``Run.waive``."""
@@ -169,15 +160,13 @@ class Runs:
         """
         return await self._act(BulkAct.DELETE, reason=reason)
 
-    async def _act(self, act: BulkAct, **options: Any) -> int:
+    async def _act(self, act: BulkAct, *compared: object, **options: Any) -> int:
+        """Complete a bulk action. A re-run compares the filter and ``compared`` with its journal."""
+
         async def perform(sender: Sender) -> int:
             request = StartBulkArgs(
                 bulk_id=sender.uuid(), namespace=sender.namespace, act=act, filter=self._filter, **options
             )
-            if is_paged(request):
-                now = await sender.now()
-                request = replace(request, filter=self._filter.at(now), as_of=now)
-                return self._count_done(act, await act_on_each(sender, request))
             bulk = await complete_bulk(sender, request)
             if bulk.refused and act is BulkAct.DELETE:
                 raise _incomplete_deletion(bulk)
@@ -187,18 +176,17 @@ class Runs:
                     self,
                     bulk.children_left_out,
                 )
-            return self._count_done(act, bulk)
+            if bulk.refused:
+                log.warning(
+                    "could not %s %d of the runs in %r; the first error was: %s",
+                    "end the delay of" if act is BulkAct.RUN_NOW else act,
+                    bulk.refused,
+                    self,
+                    bulk.refusals[0].message,
+                )
+            return bulk.done
 
-        return await journalled(self._sender, (f"runs.{act}",), perform, int, (self._filter,))
-
-    def _count_done(self, act: str, result: BulkView | Progress) -> int:
-        """Return the number of changed runs, and log any refusals."""
-        if result.refused:
-            first = result.refusals[0].message
-            log.warning(
-                "could not %s %d of the runs in %r; the first error was: %s", act, result.refused, self, first
-            )
-        return result.done
+        return await journalled(self._sender, (f"runs.{act}",), perform, int, (self._filter, *compared))
 
 
 def _incomplete_deletion(bulk: BulkView) -> errors.StateRefusal:

@@ -4,14 +4,12 @@ from collections.abc import Sequence
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import Amount, BulkId, ExecutionId, Namespace, OptionalName, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ExecutionSummary
-from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiverEffect
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
@@ -28,6 +26,7 @@ class BulkAct(Word):
     UNPAUSE = "unpause"
     DELETE = "delete"
     WAIVE = "waive"
+    RUN_NOW = "run_now"
 
 
 class BulkState(Word):
@@ -74,6 +73,11 @@ class BulkView(Value):
     """Whether a run that was rolled back is replayed from its first step, in spite of ``keep_journal``."""
     skips_completed: bool = False
     """Whether the replay leaves out the completed runs that match its filter."""
+    skip_sleep: bool = False
+    paused: Amount = 0
+    """For ``run_now``, the number of runs that do not start because they are paused."""
+    without_delay: Amount = 0
+    """For ``run_now``, the number of other runs that had no delay to end."""
 
 
 class BulkPreview(Value):
@@ -105,6 +109,8 @@ class BulkPreview(Value):
     """The number of matching completed runs that a bulk replay would skip. ``count`` excludes them."""
     later_left_out: Amount = 0
     """The number of matching runs that ``as_of`` or ``only_ids`` leaves out. ``count`` excludes them."""
+    paused: Amount = 0
+    """The number of counted runs that an operator has paused."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -185,6 +191,8 @@ class StartBulkArgs(Command[BulkView]):
 
     An unfinished run among them is affected even if it has left its state after ``as_of``, and returned.
     """
+    skip_sleep: bool = False
+    """Whether ``run_now`` ends the runs' current sleeps too. The filter must then name a handler."""
 
     def preview(self) -> PreviewBulkArgs:
         """Return the command that counts the runs which this action would affect."""
@@ -197,36 +205,30 @@ class StartBulkArgs(Command[BulkView]):
             skips_completed=skips and self.filter.state is None,
         )
 
-    def for_earlier_releases(self) -> StartBulkArgs:
-        """Return the nearest request that releases up to 0.2.0 can carry out, which repeats no more work.
-
-        They need one choice for all journals, so they refuse the runs that were rolled back. Their filters
-        cannot leave out a state, so they take only the failed runs in place of all that have not completed.
-        """
-        keep_journal, criteria = self.keep_journal, self.filter
-        if keep_journal is None:
-            keep_journal = self.act is BulkAct.REPLAY and criteria.state != PublicState.COMPLETED
-        if self.preview().skips_completed:
-            criteria = replace(criteria, state=PublicState.FAILED)
-        return replace(self, keep_journal=keep_journal, filter=criteria, skips_completed=False, only_ids=None)
-
     def validate(self) -> None:
-        """Reject unfit conditions, the options of a replay for other actions, and deleting all."""
-        for name in self.filter.unstorable:
-            runs = "failing runs" if name == "failing" else f"runs that wait for a {name}"
+        """Reject unfit conditions, the options of one action for another, and deleting all."""
+        for name in self.filter.unfinished_only if self.act is BulkAct.DELETE else ():
+            runs = "Failing runs" if name == "failing" else f"Runs that wait for a {name}"
             raise InvalidInput(
-                f"{runs.capitalize()} have not ended, so they cannot be deleted. Cancel them first."
-                if self.act is BulkAct.DELETE
-                else f"A stored bulk action cannot select {runs}, because earlier releases could not "
-                "read it. List the runs and act on each, as ff.runs, the command line and the page do.",
+                f"{runs} have not ended, so they cannot be deleted. Cancel them first.",
                 field=name,
-                rule="absent in a stored bulk action",
+                rule="absent in a deletion",
             )
         refuse_contains(self.filter)
         _require_selective(self.act, self.filter)
         if self.act is not BulkAct.REPLAY and (self.keep_journal or self.trust_journal or self.at_once):
             rule = "replay, to use keep_journal, trust_journal or at_once"
             raise InvalidInput(field="act", value=self.act, rule=rule, rule_is="condition")
+        if self.skip_sleep and self.act is not BulkAct.RUN_NOW:
+            rule = "run_now, to use skip_sleep"
+            raise InvalidInput(field="act", value=self.act, rule=rule, rule_is="condition")
+        if self.skip_sleep and self.filter.kind is None:
+            raise InvalidInput(
+                "Skipping sleeps also ends a sleep that is a race's time limit, so the filter must name a "
+                "handler. Add its name, or give the ids of the runs.",
+                field="kind",
+                rule="a handler's name, if sleeps are skipped",
+            )
 
 
 class AdvanceBulkArgs(Command[BulkView | None]):

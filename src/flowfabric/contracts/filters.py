@@ -94,8 +94,8 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     """If set, match only executions that wait for this quota policy, under any of its keys."""
 
     @property
-    def unstorable(self) -> list[str]:
-        """The conditions in use that a stored bulk action cannot have, because 0.2.0 could not read it."""
+    def unfinished_only(self) -> list[str]:
+        """The conditions in use that only unfinished runs can meet."""
         return [name for name in ("failing", "budget", "quota") if getattr(self, name)]
 
     @property

@@ -1,6 +1,7 @@
 """Listing failing runs, and ending their delays, on the command line."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -49,7 +50,7 @@ def test_one_run_says_whether_it_had_a_delay_and_is_logged_once(shell, ids):
 def test_a_filter_asks_first(shell, ids, monkeypatch, answer, code):
     monkeypatch.setattr("sys.stdin", Terminal(answer))
     assert shell.run("run-now", "--failing", "--failure", "pay.example")[0] == code
-    assert "2 runs waiting. Filter: --failure pay.example --failing" in shell.err
+    assert re.match(r"2 runs, .*Filter: --failure pay.example --failing.*End their delays", shell.err)
     assert len(delayed(shell)) == (3 if code else 1)
 
 

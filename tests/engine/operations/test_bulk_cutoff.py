@@ -4,7 +4,6 @@ import pytest
 
 from flowfabric import contracts as c
 from flowfabric.client.bulk import complete_bulk
-from flowfabric.client.each_run import RunNowRequest, act_on_each, is_paged, run_all_now, waiting_runs
 from flowfabric.contracts import BulkAct, PublicState
 from flowfabric.contracts import ExecutionFilter as Filter
 from flowfabric.stores.memory import MemoryStore
@@ -29,18 +28,18 @@ def ask(bed):
     return bed.clock.now_ms - 1
 
 
-async def cancel(bed, as_of, only_ids=None, **conditions):
-    """Return the number of cancelled executions, and the number that the preview has left out."""
+async def cancel(bed, as_of, only_ids=None, act=BulkAct.CANCEL, **conditions):
+    """Return the number of changed executions, and the number that the preview has left out."""
     request = c.StartBulkArgs(
         bulk_id=BULK_ID,
         namespace=NAMESPACE,
-        act=BulkAct.CANCEL,
+        act=act,
         filter=Filter(**conditions),
         as_of=as_of,
         only_ids=only_ids,
     )
     preview = await bed.execute(request.preview())
-    result = await (act_on_each if is_paged(request) else complete_bulk)(bed.engine, request)
+    result = await complete_bulk(bed.engine, request)
     assert result.done == preview.count
     return result.done, preview.later_left_out
 
@@ -105,7 +104,7 @@ async def test_run_now_ends_no_delay_that_has_begun_since(bed, conditions):
     await bed.fail(early)
     as_of = ask(bed)
     await bed.fail(late)
-    assert (await run_all_now(bed.engine, RunNowRequest(filter=Filter(**conditions), as_of=as_of))).done == 1
+    assert await cancel(bed, as_of, act=BulkAct.RUN_NOW, **conditions) == (1, 1)
     assert await bed.state(late.execution_id) is PublicState.DELAYED
 
 
@@ -124,7 +123,9 @@ async def test_the_listed_executions_are_taken_although_they_have_left_their_sta
     as_of, ids = ask(bed), (listed.execution_id,)
     await fail_again(bed, listed.execution_id, "again")
     await bed.fail(other)
-    wanted = RunNowRequest(filter=Filter(state=PublicState.DELAYED), as_of=as_of, only_ids=ids)
-    assert [row.execution_id async for rows in waiting_runs(bed.engine, wanted) for row in rows] == [*ids]
+    wanted = c.PreviewBulkArgs(
+        act=BulkAct.RUN_NOW, filter=Filter(state=PublicState.DELAYED), as_of=as_of, only_ids=ids
+    )
+    assert (await bed.execute(wanted)).count == 1
     assert await cancel(bed, as_of, ids, state=PublicState.DELAYED) == (1, 1)
     assert await bed.state(listed.execution_id) is PublicState.CANCELLED

@@ -63,7 +63,7 @@ async def test_the_overview_groups_failing_runs_and_a_form_that_is_sent_twice_ac
         assert (await form.send(client, REASON)).status_code == 303
     await sim.settle()
     assert sorted(provider.calls) == [1, 1, 2, 2, 3, 4]
-    assert text(await read(client, "/ui/log")).count("Ended the delay of the run order") == 2
+    assert text(await read(client, "/ui/log")).count("Ended the delay of 2 runs") == 1
     provider.is_down = False
     await sim.advance(3_600)
     assert "No failures" in await read(client, "/ui/")
@@ -86,7 +86,7 @@ async def test_the_list_leads_to_failing_runs_and_cancels_them(client, ff):
     assert "down step charge · next try in" in text(listed)
     await (await open_form(client, link(listed, "Cancel all"))).send(client, REASON)
     assert [await run.state() == "cancelled" for run in (*runs, sleeper)] == [True, True, False]
-    assert "Bulk actions" not in await read(client, "/ui/")
+    assert "Cancellation of 2 runs" in await read(client, "/ui/")
 
 
 async def test_a_sleep_ends_only_if_the_box_is_ticked(client, ff, sim):

@@ -56,13 +56,9 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_oldest_first: bool = False
     """Whether the cursor moves from the oldest execution to the newest. Earlier releases moved it back."""
     full_cursor: str | None = None
-    """The cursor for ``Bulk.full_request``, if that has another filter than the request."""
-
-
-class StoredBulkRequest(StartBulkArgs):
-    """A request in the form that releases up to 0.2.0 can read and finish; see ``for_earlier_releases``."""
-
-    keep_journal: bool = False
+    """The cursor that 0.3.0 stored for ``Bulk.full_request``."""
+    paused: int = 0
+    without_delay: int = 0
 
 
 class Bulk(Record):
@@ -71,7 +67,7 @@ class Bulk(Record):
     KIND = "bulk"
 
     namespace: str
-    request: StoredBulkRequest
+    request: StartBulkArgs
     started_by: str
     started_at: int
     due_at: int
@@ -81,7 +77,7 @@ class Bulk(Record):
     progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
     revision: int = 0
     full_request: StartBulkArgs | None = None
-    """The request as it was made, if that differs. An earlier release drops it when it takes part."""
+    """The request as it was made, if 0.3.0 has stored a simpler form in ``request``."""
 
     @property
     def identity(self) -> str:
@@ -89,7 +85,7 @@ class Bulk(Record):
 
     @property
     def action(self) -> StartBulkArgs:
-        """The request that this release carries out."""
+        """The request to carry out."""
         return self.full_request or self.request
 
     @property

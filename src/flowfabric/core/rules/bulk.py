@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.bulk import (
@@ -15,10 +15,10 @@ from flowfabric.contracts.bulk import (
     StopBulkArgs,
 )
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.projection import project
 from flowfabric.core.records import Bulk, Key, key_for, spread_identity
-from flowfabric.core.records.operators import StoredBulkRequest
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import log_action
 lazy from flowfabric.core.work import Work
@@ -47,15 +47,12 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
     """
     work.require_namespace(args.namespace)
     bulk = work.read(Bulk, spread_identity(args.bulk_id))
-    earlier = args.for_earlier_releases()
-    request = StoredBulkRequest(**asdict(earlier))
-    differs = args.only_ids is not None or (args.act is BulkAct.REPLAY and args != earlier)
-    full_request = args if differs else None
+    # Earlier releases stored `keep_journal=False` for every action but a replay.
+    stored_forms = (args,) if args.act is BulkAct.REPLAY else (args, replace(args, keep_journal=False))
     if bulk is None:
         bulk = Bulk(
             namespace=args.namespace,
-            request=request,
-            full_request=full_request,
+            request=args,
             started_by=work.envelope.actor,
             started_at=work.now,
             due_at=work.now + NEXT_ROUND_MS,
@@ -70,7 +67,7 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
             filter=msgspec.json.encode(args.filter.at(work.now)).decode(),
             reason=args.reason,
         )
-    elif bulk.request != request or bulk.full_request not in (None, full_request):
+    elif bulk.action not in stored_forms:
         raise errors.IdempotencyConflict(bulk_id=args.bulk_id)
     return view_of(bulk)
 
@@ -118,7 +115,10 @@ def describe_bulk(work: Work, args: DescribeBulkArgs) -> BulkView | None:
 
 def view_of(bulk: Bulk) -> BulkView:
     """Build the public view of a bulk action."""
-    request, keep_journal = bulk.action, bool(bulk.request.keep_journal)
+    request = bulk.action
+    keep_journal = request.keep_journal
+    if keep_journal is None:
+        keep_journal = request.act is BulkAct.REPLAY and request.filter.state != PublicState.COMPLETED
     return project(
         BulkView,
         request,
@@ -135,6 +135,8 @@ def view_of(bulk: Bulk) -> BulkView:
         refused=bulk.progress.refused,
         refusals=bulk.progress.refusals,
         children_left_out=bulk.progress.children_left_out,
+        paused=bulk.progress.paused,
+        without_delay=bulk.progress.without_delay,
     )
 
 

@@ -28,6 +28,7 @@ from flowfabric.contracts.bulk import (
     StartBulkArgs,
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState, TerminalOutcome
 from flowfabric.contracts.waivers import WaiveExecutionArgs, WaiverEffect
@@ -67,7 +68,8 @@ PASSES_OVER_OPEN_WORK: Final = 2
 """The number of scans that a bulk action makes over unfinished executions.
 
 The first follows the queues, so it is quick, but can miss an execution that moves. The second is a complete
-search, which misses none.
+search, which misses none. ``run_now`` makes only the second: a run that has failed again would match again,
+and use up its tries.
 """
 
 
@@ -77,7 +79,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
-    ids, times, children, merged, completed, later = list[str](), list[int](), 0, 0, 0, 0
+    ids, times, children, merged, completed, later, paused = list[str](), list[int](), 0, 0, 0, 0, 0
     effects = Counter[str]()
     async for matches in scan.batches(PREVIEWED_FIELDS):
         candidates = _unless_completed(matches) if args.skips_completed and not criteria.state else matches
@@ -89,6 +91,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         ids += [one.execution_id for one in selected]
         times += map(ended_or_created_at, selected)
         children += skipped
+        paused += sum(map(is_paused, selected))
         merged += sum(one.overlap.submissions > 1 for one in selected if one.overlap is not None)
         if args.act is BulkAct.WAIVE:
             effects.update(one.if_waived for one in selected)
@@ -103,6 +106,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         completed_left_out=completed,
         later_left_out=later,
         merged=merged,
+        paused=paused,
         execution_ids=tuple(ids) if args.with_ids else (),
         effects=tuple(
             WaiverEffect(if_waived=text, count=count) for text, count in effects.most_common(EFFECTS_MAX)
@@ -167,12 +171,20 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
             zip(progress.batch, await _act(engine, request, progress.batch, envelope), strict=True)
         )
         refusals = refusals_among(results)
-        done = [member for member, result in results.items() if not isinstance(result, Exception)]
+        answers = {member: result for member, result in results.items() if isinstance(result, RunNowResult)}
+        unchanged = {member for member, answer in answers.items() if not answer.changed}
+        done = [
+            member
+            for member, result in results.items()
+            if not isinstance(result, Exception) and member not in unchanged
+        ]
         progress = replace(
             progress,
             batch={},
             in_flight=(*progress.in_flight, *done) if request.at_once else (),
             done=progress.done + len(done),
+            paused=progress.paused + sum(answer.paused for answer in answers.values()),
+            without_delay=progress.without_delay + sum(not answers[member].paused for member in unchanged),
             refused=progress.refused + len(refusals),
             refusals=(*progress.refusals, *refusals)[:REFUSALS_KEPT],
         )
@@ -187,7 +199,7 @@ async def _act(
     """Apply a bulk action to a batch, and return each execution's outcome or error."""
     if request.act is not BulkAct.DELETE:
         return await engine.execute_many_direct(
-            [(bulk_command(request, *one), envelope) for one in batch.items()]
+            [(_command(request, *one), envelope) for one in batch.items()]
         )
     results = await delete_executions(engine, list(batch), _reason(request), envelope)
     # An execution that is gone was deleted by an interrupted round, or along with another execution.
@@ -206,9 +218,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         return progress
     criteria = request.filter.at(bulk.started_at)
     search = await Search.begin(engine, bulk.namespace)
-    # An earlier release would continue with the other filter, which this filter's cursor does not fit.
-    skips_completed = request.preview().skips_completed
-    cursor = progress.full_cursor if skips_completed else progress.cursor
+    cursor = progress.cursor or progress.full_cursor
     # Runs that share a lock must be replayed in their order, or the oldest input would have the last word.
     is_oldest_first = request.act is BulkAct.REPLAY and (cursor is None or progress.is_oldest_first)
     matches, cursor, *_ = await search.page(
@@ -216,7 +226,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         cursor,
         room,
         oldest_until=bulk.started_at if is_oldest_first else None,
-        is_complete=progress.passes > 0,
+        is_complete=progress.passes > 0 or request.act is BulkAct.RUN_NOW,
     )
     if is_oldest_first:
         matches = await in_replay_order(engine, bulk, matches)
@@ -234,8 +244,8 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     return replace(
         progress,
         batch=batch,
-        cursor=None if skips_completed else cursor,
-        full_cursor=cursor if skips_completed else None,
+        cursor=cursor,
+        full_cursor=None,
         is_oldest_first=is_oldest_first,
         passes=passes,
         in_flight=in_flight,
@@ -305,18 +315,20 @@ def _would_change(act: BulkAct, execution: Outline) -> bool:
         return not execution.cancelled_by
     if act is BulkAct.WAIVE:
         return bool(execution.if_waived)
+    if act is BulkAct.RUN_NOW:
+        return public_state(execution) is not PublicState.ACTIVE
     return is_paused(execution) == (act is BulkAct.UNPAUSE)
 
 
 def _passes(act: BulkAct) -> int:
-    return 1 if act in ON_ENDED else PASSES_OVER_OPEN_WORK
+    return 1 if act in ON_ENDED or act is BulkAct.RUN_NOW else PASSES_OVER_OPEN_WORK
 
 
 def _reason(request: StartBulkArgs) -> str:
     return request.reason or f"bulk action {request.bulk_id}"
 
 
-def bulk_command(request: StartBulkArgs, execution_id: str, generation: int) -> Command[Any]:
+def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Command[Any]:
     """Return the command with which a bulk action, other than a deletion, changes one execution."""
     reason = _reason(request)
     match request.act:
@@ -334,6 +346,8 @@ def bulk_command(request: StartBulkArgs, execution_id: str, generation: int) -> 
             return PauseExecutionArgs(execution_id=execution_id, reason=reason)
         case BulkAct.WAIVE:
             return WaiveExecutionArgs(execution_id=execution_id, reason=reason)
+        case BulkAct.RUN_NOW:
+            return RunNowArgs(execution_id=execution_id, skip_sleep=request.skip_sleep, reason=reason)
     return UnpauseExecutionArgs(execution_id=execution_id)
 
 

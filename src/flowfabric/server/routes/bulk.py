@@ -34,6 +34,7 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
     """By default as in the replay of one run, and a filter without a state then skips completed runs."""
     trust_journal: bool = False
     at_once: int | None = None
+    skip_sleep: bool = False
     reason: Text = ""
     as_of: TimestampMs | None = None
     only_ids: ShownIds | None = None
@@ -44,7 +45,7 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
 
 @plain_route("POST", "/v1/bulk", "start_bulk", body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
 async def start_bulk(request: ApiRequest) -> Response:
-    """Replay, cancel, pause, unpause, waive or delete all matching runs, or preview the action."""
+    """Replay, cancel, pause, unpause, run now, waive or delete all matching runs, or preview the action."""
     fields = msgspec.structs.asdict(convert_fields(BulkDocument, await request.json()))
     namespace, is_dry_run = request.own_namespace, fields.pop("dry_run")
     key = request.request_id

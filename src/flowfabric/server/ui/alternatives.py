@@ -22,6 +22,7 @@ _NO_MATCHES: Final = {
     BulkAct.REPLAY: f"No ended run matches the filter. {_GONE}",
     BulkAct.DELETE: f"No run matches the filter. {_GONE}",
     BulkAct.WAIVE: "No matching run is held back by strictness alone. Each run's page says what it needs.",
+    BulkAct.RUN_NOW: "No matching run is waiting. Go back to see the current list.",
     BulkAct.UNPAUSE: "No matching run is paused. Go back to see the current list.",
     BulkAct.CANCEL: "The runs have ended or are being cancelled already. Go back to see the current list.",
 }

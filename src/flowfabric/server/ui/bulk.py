@@ -1,10 +1,10 @@
-"""Bulk actions that replay, cancel, waive or delete all matching executions, and their progress page."""
+"""Bulk actions on all matching executions, and their progress page."""
 
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from flowfabric.client.each_run import Progress, act_on_each, is_paged
 from flowfabric.contracts.bulk import (
     BulkAct,
     BulkState,
@@ -28,6 +28,7 @@ from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.replay_choices import CHECKED_MAX, keep_journal_of, with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
+from flowfabric.server.ui.run_now import RUN_NOW_EFFECT, SKIP_SLEEP
 
 SHOWN: Final[dict[str, tuple[str, ...]]] = {"shown": ()}
 """The form field with the ids of the runs that a dialog has counted."""
@@ -61,6 +62,22 @@ async def unpause_all(request: PageRequest) -> Dialog:
     return await _bulk_dialog(request, BulkAct.UNPAUSE, text)
 
 
+@action("run-now", "run_now", query=(*FILTERS, "as_of"), fields={**SKIP_SLEEP, **SHOWN})
+async def run_all_now(request: PageRequest) -> Dialog:
+    """End the delays of the executions that match the filter in the query string."""
+    text = f"The delay before the start or the next try of each ends. {RUN_NOW_EFFECT}"
+    dialog = await _bulk_dialog(request, BulkAct.RUN_NOW, text)
+    preview, conditions = dialog.context["preview"], filter_of(request)
+    if not dialog.button:
+        return replace(dialog, title="Nothing to run now")
+    context = {**dialog.context, "may_skip_sleep": conditions.kind is not None and not conditions.failing}
+    dialog = replace(dialog, template="run_now_dialog", context=context)
+    if preview.exact and preview.paused == preview.count:
+        text = "All matching runs are paused. Unpause them first."
+        return replace(dialog, title="Nothing to run now", text=text, button="")
+    return replace(dialog, title=f"Run {number(preview, 'run')} now?", button="Run now")
+
+
 @action("waive", "waive_execution", query=(*FILTERS, "as_of"), fields=SHOWN)
 async def waive_all(request: PageRequest) -> Dialog:
     """Waive strictness for the executions that match the filter in the query string."""
@@ -83,7 +100,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     as_of = request.query_number("as_of", request.now)
     conditions = filter_of(request).at(as_of)
     skips_completed = bulk_act is BulkAct.REPLAY
-    only_ids = sent_ids(request)
+    only_ids = _sent_ids(request)
     counting = PreviewBulkArgs(
         act=bulk_act,
         filter=conditions,
@@ -111,19 +128,14 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             skips_completed=skips_completed,
             trust_journal=request.form.get("journal") == "trust",
             at_once=at_once,
+            skip_sleep="skip_sleep" in request.form,
             reason=reason,
             as_of=as_of,
             only_ids=only_ids,
         )
         later = _LEFT_OUT.format(number(preview.later_left_out, "run")) if preview.later_left_out else ""
-        if is_paged(bulk):
-            progress = await act_on_each(request, bulk)
-            return paged_message(f"{number(progress.done, 'run')} {_PAST_TENSE[bulk_act]}", progress, later)
         started = await request.execute(bulk)
-        message = f"{number(started.done, 'run')} {_PAST_TENSE[bulk_act]}"
-        message += " so far" if started.state is BulkState.RUNNING else ""
-        message += f", {started.refused:,} refused." if started.refused else "."
-        return FlashMessage(message + later, link=request.url(f"bulk/{started.bulk_id}"))
+        return FlashMessage(_outcome(started) + later, link=request.url(f"bulk/{started.bulk_id}"))
 
     dialog = Dialog(
         title=f"{bulk_act.title()} {number(preview, 'run')}?",
@@ -155,17 +167,28 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     return await with_replay_choices(request, dialog, ids, is_complete=is_complete)
 
 
-def sent_ids(request: PageRequest) -> tuple[str, ...] | None:
+def _outcome(started: BulkView) -> str:
+    """Return the message for a bulk action that has just begun, and may have ended."""
+    runs = number(started.done, "run")
+    is_run_now = started.act is BulkAct.RUN_NOW
+    message = f"Ended the delay of {runs}" if is_run_now else f"{runs} {_PAST_TENSE[started.act]}"
+    message += " so far" if started.state is BulkState.RUNNING else ""
+    message += f", {started.refused:,} refused." if started.refused else "."
+    if started.paused:
+        message += f" {number(started.paused, 'run')} will not start until unpaused."
+    if started.without_delay:
+        sleeps = "" if started.skip_sleep or started.filter.failing else ", or asleep"
+        message += f" {number(started.without_delay, 'run')} had no delay to end: already due{sleeps}."
+        if sleeps:
+            first = "" if started.filter.kind else "filter by a handler and "
+            message += f" To end sleeps, {first}tick “End current sleeps too”."
+    return message
+
+
+def _sent_ids(request: PageRequest) -> tuple[str, ...] | None:
     """Return the ids of the runs that the dialog has counted, or None if its form has not listed them."""
     text = request.form.get("shown")
     return None if text is None else tuple(map(parse_any_execution_id, text.split()))
-
-
-def paged_message(summary: str, progress: Progress, ending: str = "") -> FlashMessage:
-    """Return the message after an action that has no progress page to list its refusals."""
-    if not progress.refused:
-        return FlashMessage(f"{summary}.{ending}")
-    return FlashMessage(f"{summary}, {progress.refused:,} refused. {progress.refusals[0].message}{ending}")
 
 
 async def _progress(request: PageRequest) -> BulkView:
@@ -193,4 +216,6 @@ async def stop(request: PageRequest) -> Dialog:
         text = "The bulk action has already ended. Go back to see its result."
         return Dialog(title="Nothing to stop", text=text, button="", act=act)
     text = "Changes made so far are not undone. The remaining runs are left unchanged."
-    return Dialog(title=f"Stop this bulk {progress.act}?", text=text, button="Stop", act=act)
+    return Dialog(
+        title=f"Stop this bulk {progress.act.replace('_', '-')}?", text=text, button="Stop", act=act
+    )

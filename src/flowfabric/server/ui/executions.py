@@ -115,7 +115,7 @@ async def executions(request: PageRequest) -> Context:
     return {
         "filters": filters,
         "chips": list(_chips(filters)),
-        "is_unfinished": conditions.open or conditions.held_back or bool(conditions.unstorable),
+        "is_unfinished": conditions.open or conditions.held_back or bool(conditions.unfinished_only),
         "gone": gone,
         "state": state,
         "listed": listed,
