@@ -11,7 +11,6 @@ from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 
-from flowfabric.util.discovery import submodule_names
 from tools.public import API, LOW_LEVEL, PUBLIC, documented_names
 
 RETURNED = [
@@ -230,28 +229,3 @@ def markdown(docstring: str) -> str:
         else:
             paragraphs.append(paragraph)
     return "\n\n".join(paragraphs)
-
-
-def render_contract_types() -> str:
-    """Return the index of the classes in ``flowfabric.contracts``."""
-    lines = [
-        "# Contract types",
-        "",
-        "These are the commands, results and values of the [engine operations](operations.md).",
-        "Import each class from `flowfabric.contracts` or from its module.",
-        "Each entry lists the fields that the class adds to its bases; an enumeration lists its members.",
-        "A server's `/openapi.json` has the types and limits of the fields.",
-    ]
-    for module in (f"flowfabric.contracts.{name}" for name in submodule_names("flowfabric.contracts")):
-        nodes = [node for node in source_of(module).body if isinstance(node, ast.ClassDef)]
-        if items := [contract_item(node) for node in nodes if not node.name.startswith("_")]:
-            lines += ["", f"## `{module.removeprefix('flowfabric.')}`", "", *items]
-    return "\n".join(lines)
-
-
-def contract_item(node: ast.ClassDef) -> str:
-    names = [field.target.id for field, _ in fields(node) if "ClassVar" not in ast.unparse(field.annotation)]
-    if any(ast.unparse(base).endswith("Enum") for base in node.bases):
-        names = [ast.unparse(member.targets[0]) for member in node.body if isinstance(member, ast.Assign)]
-    summary = " ".join(description(node).partition("\n\n")[0].split())
-    return f"- **`{node.name}`**: {summary}" + (f" `{', '.join(names)}`" if names else "")

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import argparse
-import inspect
 import re
 import sys
 import tomllib
@@ -14,7 +13,6 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-import flowfabric.contracts
 from flowfabric import errors
 from flowfabric.cli import render_cli_reference
 from flowfabric.contracts.base import Command
@@ -34,7 +32,8 @@ from flowfabric.settings import DUTIES as DUTY_SETTINGS
 from flowfabric.util.user_warnings import PER_MINUTE_MAX, REMEMBERED_MAX
 from flowfabric.util.warning_codes import PER_RUN, Code
 from tests.project.scenarios import render_scenarios
-from tools.api import render_api, render_contract_types
+from tools.api import render_api
+from tools.contract_types import public_commands, render_contract_types
 from tools.dashboard import render_dashboard
 from tools.public import API, LOW_LEVEL, render_modules
 
@@ -80,16 +79,6 @@ def _update(path: Path, text: str, *, check: bool) -> bool:
 # Operations
 
 
-def public_commands() -> list[type[Command[Any]]]:
-    """Return the commands in ``flowfabric.contracts``, sorted by name."""
-    commands = {
-        value
-        for _, value in inspect.getmembers(flowfabric.contracts, inspect.isclass)
-        if issubclass(value, Command) and value is not Command
-    }
-    return sorted(commands, key=lambda command: command.__name__)
-
-
 def render_operations() -> str:
     """Return the page of operations, with the command, outcomes and implementation of each."""
     lines = [
@@ -125,7 +114,8 @@ def _other_names() -> list[str]:
         "| name | equivalent |",
         "| --- | --- |",
     ]
-    answers = {name: f"`{operation}`" for name, operation in names["aliases"].items()}
+    public = {operation_name(command) for command in public_commands()}
+    answers = {name: f"`{operation}`" for name, operation in names["aliases"].items() if operation in public}
     answers |= {name: f"the background duty `{duty}`" for name, duty in names["duties"].items()}
     answers |= {name: f"`{path.replace(':', '.')}`" for name, path in names["functions"].items()}
     return lines + [f"| `{name}` | {answers[name]} |" for name in sorted(answers)]
@@ -389,6 +379,7 @@ def render_routes() -> str:
         "",
         "`GET /openapi.json` describes the server's routes in full.",
         "Every [operation](operations.md) also has the route `POST /v1/commands/<operation>`.",
+        "Operations that only `/openapi.json` lists are internal.",
         "",
         "| method | path | one of these roles | description |",
         "| --- | --- | --- | --- |",
@@ -411,9 +402,8 @@ def render_routes() -> str:
         "| operation | one of these roles |",
         "| --- | --- |",
     ]
-    lines += [
-        f"| `{name}` | {', '.join(sorted(OPERATION_ROLES[name]))} |" for name in sorted(OPERATION_ROLES)
-    ]
+    operations = sorted(map(operation_name, public_commands()))
+    lines += [f"| `{name}` | {', '.join(sorted(OPERATION_ROLES[name]))} |" for name in operations]
     return "\n".join(lines)
 
 

@@ -116,7 +116,7 @@ def test_a_value_at_the_edge_is_accepted(changes):
 @pytest.mark.parametrize("key", ["a.b", "a.", "a..b", "a.B", "a.b-c", "a_1.größe"])
 def test_a_tag_key_with_a_prefix_is_accepted_everywhere(key):
     check(create(tags={key: "x"}))
-    check(c.SetExecutionTagArgs(execution_id=EXECUTION, key=key, value="x"))
+    check(c.SetExecutionTagsArgs(execution_id=EXECUTION, tags={key: "x"}))
 
 
 @pytest.mark.parametrize("key", ["", "a.\n", "a.\x00"])
@@ -124,15 +124,14 @@ def test_an_empty_or_unprintable_tag_key_is_refused_everywhere(key):
     with pytest.raises(InvalidTagKey):
         check(create(tags={key: "x"}))
     with pytest.raises(InvalidTagKey):
-        check(c.SetExecutionTagArgs(execution_id=EXECUTION, key=key, value="x"))
+        check(c.SetExecutionTagsArgs(execution_id=EXECUTION, tags={key: "x"}))
 
 
 @pytest.mark.parametrize("key", ["a", "A.b", "1a.b", ".a", "a-b.c"])
 def test_a_tag_key_needs_a_prefix_only_after_creation(key):
     check(create(tags={key: "x"}))
-    check(c.GetExecutionTagArgs(execution_id=EXECUTION, key=key))
     with pytest.raises(InvalidTagKey):
-        check(c.SetExecutionTagArgs(execution_id=EXECUTION, key=key, value="x"))
+        check(c.SetExecutionTagsArgs(execution_id=EXECUTION, tags={key: "x"}))
 
 
 @pytest.mark.parametrize("key", ["a.b", "a_1.b.c", "team.0", "x.y_z"])

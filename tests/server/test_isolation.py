@@ -91,7 +91,6 @@ async def three_answers(method: str, path: str, body: str | None) -> list[tuple[
 
 
 BLIND = {
-    "ack_cancel_member",
     "add_execution_to_flow",
     "block_route",
     "capabilities",
@@ -100,7 +99,6 @@ BLIND = {
     "expire_execution",
     "find_ids",
     "get_execution_result",
-    "get_flow_tag",
     "issue_claim_grant",
     "list_declarations",
     "list_edges",
@@ -117,7 +115,6 @@ BLIND = {
     "read_hash_seed",
     "read_pending_work",
     "read_retention",
-    "resolve_execution_flow_id",
     "rotate_waitpoint_hmac_secret",
     "rotate_waitpoint_hmac_secret_all",
     "scan_eligible",

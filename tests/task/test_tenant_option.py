@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from flowfabric import Batch, Debounce, Depends, Every, Failure, Fatal, SyncTask, Task, sync
-from flowfabric.contracts import TENANT_TAG, DescribeExecutionArgs, SetExecutionTagArgs, SetExecutionTagsArgs
+from flowfabric.contracts import TENANT_TAG, DescribeExecutionArgs, SetExecutionTagsArgs
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ScheduleConflict
 from flowfabric.task.calls import run_calls
 from tests.kit.dump import differences
@@ -283,7 +283,7 @@ async def test_editing_tags_never_changes_the_tenant(ff, seen, sim):
     for one, value in ((run, "globex"), (run, ""), (plain, "acme")):
         for edit in (
             SetExecutionTagsArgs(execution_id=one.execution_id, tags={TENANT_TAG: value}),
-            SetExecutionTagArgs(execution_id=one.execution_id, key=TENANT_TAG, value=value),
+            SetExecutionTagsArgs(execution_id=one.execution_id, tags={TENANT_TAG: value}),
         ):
             with pytest.raises(InvalidInput, match="replay or a fork"):
                 await sim.engine.execute(edit)

@@ -1,4 +1,6 @@
-"""The engine's public API: every command, its outcomes and the value types that they use.
+"""The engine's commands, their outcomes and the value types that they use.
+
+Only the classes that the reference lists are public.
 
 Each subject has its own module, and this package re-exports their names. To add a name, define it in
 its subject's module; an alias or a constant needs an annotation, as in ``Tag: TypeAlias = ...`` and

@@ -269,21 +269,6 @@ class GetBudgetStatusArgs(Command[BudgetStatus]):
     budget_id: BudgetId
 
 
-class BudgetUsageAndLimits(Value):
-    """The usage and hard limits that decide whether a budget's runs may be claimed."""
-
-    usage: dict[str, Amount]
-    hard_limits: dict[str, Amount]
-    has_headroom: bool
-    """Whether executions attached to the budget may be claimed."""
-
-
-class ReadBudgetUsageAndLimitsArgs(Command[BudgetUsageAndLimits]):
-    """Read a budget's usage and hard limits, and whether it has headroom."""
-
-    budget_id: BudgetId
-
-
 class UsageApplied(Outcome, tag="Ok"):
     """The usage was counted and no limit is exceeded."""
 
@@ -354,16 +339,6 @@ class ReportUsageAdminArgs(Command[ReportUsageResult]):
     def validate(self) -> None:
         """Check that ``dimensions`` and ``deltas`` have the same length."""
         require_parallel(self.dimensions, deltas=self.deltas)
-
-
-class RecordSpendArgs(Command[ReportUsageResult]):
-    """Record a run's spending against a budget. The caller does not need to hold a lease."""
-
-    budget_id: BudgetId
-    execution_id: ExecutionId
-    deltas: AmountByDimension
-    idempotency_key: IdempotencyKey | None = None
-    """A deduplication key. Within 24 hours, a request with the same key and content is not counted again."""
 
 
 class SpendReleased(Outcome, tag="Released"):

@@ -27,12 +27,10 @@ from flowfabric.contracts.ids import (
     Namespace,
     OptionalName,
     Places,
-    PrefixedTagKey,
     PrefixedTags,
     Priority,
     RunTags,
     TagKey,
-    TagValue,
     Text,
     TimestampMs,
 )
@@ -593,18 +591,3 @@ class SetExecutionTagsArgs(Command[SetExecutionTagsResult]):
         """Reject an empty set of tags."""
         if not self.tags:
             raise InvalidInput(field="tags", value="{}", rule="at least one tag")
-
-
-class SetExecutionTagArgs(Command[SetExecutionTagsResult]):
-    """Add or replace one tag on a run."""
-
-    execution_id: ExecutionId
-    key: PrefixedTagKey
-    value: TagValue
-
-
-class GetExecutionTagArgs(Command[str | None]):
-    """Read one tag of a run; ``None`` if it is not set."""
-
-    execution_id: ExecutionId
-    key: TagKey

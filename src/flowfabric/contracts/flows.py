@@ -17,10 +17,7 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
-    PrefixedTagKey,
     PrefixedTags,
-    TagKey,
-    TagValue,
     Text,
     TimestampMs,
 )
@@ -256,17 +253,6 @@ class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
     now: TimestampMs | None = None
     escalate: bool = False
     """See ``CancelFlowArgs.escalate``."""
-
-
-class CancelMemberAcknowledged(Outcome, tag="Acknowledged"):
-    """The member was removed from the flow's list of pending cancellations, or was not on that list."""
-
-
-class AckCancelMemberArgs(Command[CancelMemberAcknowledged]):
-    """Remove one member from a cancelled flow's list of pending cancellations."""
-
-    flow_id: FlowId
-    execution_id: ExecutionId
 
 
 # Edges
@@ -521,22 +507,6 @@ class EvaluateFlowEligibilityArgs(Command[EvaluateFlowEligibilityResult]):
     execution_id: ExecutionId
 
 
-class CompletionCascaded(Outcome, tag="Cascaded"):
-    """The number of edges resolved, and the number of downstream runs skipped as a result."""
-
-    resolved: Count32
-    skipped: Count32
-
-
-CascadeCompletionResult: TypeAlias = CompletionCascaded
-
-
-class CascadeCompletionArgs(Command[CascadeCompletionResult]):
-    """Resolve the outgoing edges of an ended run. Edges already resolved are unchanged."""
-
-    execution_id: ExecutionId
-
-
 # Tags
 
 
@@ -553,21 +523,6 @@ class SetFlowTagsArgs(Command[SetFlowTagsResult]):
         """Reject an empty set of tags."""
         if not self.tags:
             raise InvalidInput(field="tags", value="{}", rule="at least one tag")
-
-
-class SetFlowTagArgs(Command[SetFlowTagsResult]):
-    """Add or replace one tag of a flow."""
-
-    flow_id: FlowId
-    key: PrefixedTagKey
-    value: TagValue
-
-
-class GetFlowTagArgs(Command[str | None]):
-    """Read one tag of a flow; ``None`` when it is not set."""
-
-    flow_id: FlowId
-    key: TagKey
 
 
 # Reads

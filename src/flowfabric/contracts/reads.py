@@ -129,12 +129,6 @@ class StateSummary(Value):
     current_attempt_index: AttemptIndex
 
 
-class ReadStateVectorArgs(Command[StateSummary | None]):
-    """Read all components of a run's state; ``None`` if the run does not exist."""
-
-    execution_id: ExecutionId
-
-
 class GetExecutionResultArgs(Command[bytes | None]):
     """Read a run's result; ``None`` if it has no result or has not ended."""
 
@@ -155,26 +149,8 @@ class ReadExecutionContextArgs(Command[ExecutionContext]):
     execution_id: ExecutionId
 
 
-class ReadCurrentAttemptIndexArgs(Command[int]):
-    """Read the index of the current attempt; 0 before the first claim."""
-
-    execution_id: ExecutionId
-
-
-class ReadTotalAttemptCountArgs(Command[int]):
-    """Read how many attempts a run has had."""
-
-    execution_id: ExecutionId
-
-
 class GetExecutionNamespaceArgs(Command[str | None]):
     """Read the namespace of a run; ``None`` when it does not exist."""
-
-    execution_id: ExecutionId
-
-
-class ResolveExecutionFlowIdArgs(Command[str | None]):
-    """Read the id of a run's flow; ``None`` if the run is not in a flow or does not exist."""
 
     execution_id: ExecutionId
 

@@ -31,7 +31,6 @@ from prometheus_client import (
 from flowfabric import errors
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import (
-    RecordSpendArgs,
     ReportUsageArgs,
     UsageHardBreach,
     UsageSoftBreach,
@@ -275,7 +274,7 @@ class Metrics:
                 self._series("ff_quota_hit_total", "rate").inc()
             case CheckAdmissionArgs(), AdmissionConcurrencyExceeded() | errors.ConcurrencyLimitExceeded():
                 self._series("ff_quota_hit_total", "concurrency").inc()
-            case ReportUsageArgs() | RecordSpendArgs(), UsageSoftBreach() | UsageHardBreach():
+            case ReportUsageArgs(), UsageSoftBreach() | UsageHardBreach():
                 self._series("ff_budget_hit_total", self._dimensions.of(answer.dimension)).inc()
             case _, BaseException():
                 pass

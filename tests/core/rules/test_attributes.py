@@ -4,9 +4,7 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.contracts.executions import (
-    GetExecutionTagArgs,
     PriorityChanged,
-    SetExecutionTagArgs,
     SetExecutionTagsArgs,
     TagsSet,
 )
@@ -141,25 +139,10 @@ class TestTags:
         assert (execution.last_mutation_at, execution.last_transition_at) == (book.now, START_MS)
 
     @pytest.mark.scenario("TAG-005")
-    def test_one_tag_is_set_and_read(self, book):
-        execution_id = book.create()
-        outcome = book.run(SetExecutionTagArgs(execution_id=execution_id, key="a.b", value="c"))
-        assert outcome == TagsSet(count=1)
-        with book.unchanged():
-            assert book.run(GetExecutionTagArgs(execution_id=execution_id, key="a.b")) == "c"
-            assert book.run(GetExecutionTagArgs(execution_id=execution_id, key="a.c")) is None
-
-    @pytest.mark.scenario("TAG-005")
-    def test_an_unknown_execution_has_no_tags_and_gets_none(self, book):
+    def test_an_unknown_execution_gets_no_tags(self, book):
         execution_id = new_execution_id()
-        assert book.run(GetExecutionTagArgs(execution_id=execution_id, key="a.b")) is None
         with book.refuses(errors.ExecutionNotFound):
-            book.run(SetExecutionTagArgs(execution_id=execution_id, key="a.b", value="c"))
-
-    def test_tags_of_another_namespace_are_not_shown(self, book):
-        execution_id = book.create(tags={"a.b": "c"})
-        command = GetExecutionTagArgs(execution_id=execution_id, key="a.b")
-        assert book.run(command, namespace="other") is None
+            book.run(SetExecutionTagsArgs(execution_id=execution_id, tags={"a.b": "c"}))
 
     @pytest.mark.parametrize(
         "key",
@@ -169,8 +152,6 @@ class TestTags:
         execution_id = book.create()
         with book.refuses(errors.InvalidTagKey):
             book.run(SetExecutionTagsArgs(execution_id=execution_id, tags={"a.b": "c", key: "c"}))
-        with book.refuses(errors.InvalidTagKey):
-            book.run(SetExecutionTagArgs(execution_id=execution_id, key=key, value="c"))
 
     def test_an_empty_list_is_refused(self, book):
         execution_id = book.create()
@@ -179,11 +160,11 @@ class TestTags:
 
     def test_the_limit_counts_existing_tags(self, book):
         execution_id = book.create(tags={f"a.t{number}": "" for number in range(64)})
-        book.run(SetExecutionTagArgs(execution_id=execution_id, key="a.t0", value="new"))
+        book.run(SetExecutionTagsArgs(execution_id=execution_id, tags={"a.t0": "new"}))
         with book.refuses(errors.InvalidInput):
-            book.run(SetExecutionTagArgs(execution_id=execution_id, key="a.t64", value="new"))
+            book.run(SetExecutionTagsArgs(execution_id=execution_id, tags={"a.t64": "new"}))
 
     def test_an_ended_execution_can_be_tagged(self, book):
         execution_id = book.create()
         book.run(requests.cancel(execution_id))
-        book.run(SetExecutionTagArgs(execution_id=execution_id, key="a.b", value="c"))
+        book.run(SetExecutionTagsArgs(execution_id=execution_id, tags={"a.b": "c"}))

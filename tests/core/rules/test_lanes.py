@@ -11,7 +11,6 @@ from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     ReadExecutionInfoArgs,
     ReadExecutionStateArgs,
-    ReadStateVectorArgs,
 )
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import BlockingReason, EligibilityState, LaneState, PublicState
@@ -187,7 +186,7 @@ class TestViews:
     def test_a_waiting_execution_is_shown_as_blocked_by_its_lane(self, book, state):
         execution_id = book.create()
         set_state(book, state)
-        vector = book.run(ReadStateVectorArgs(execution_id=execution_id)).state_vector
+        vector = book.run(ReadExecutionInfoArgs(execution_id=execution_id)).state_vector
         assert vector.eligibility_state is EligibilityState.BLOCKED_BY_LANE_STATE
         assert vector.blocking_reason is BlockingReason.PAUSED_BY_POLICY
         assert vector.public_state is PublicState.WAITING
@@ -226,7 +225,7 @@ class TestViews:
         book.run(requests.complete(ended, fence))
         set_state(book, LaneState.DISABLED)
         for execution_id, state in ((running, PublicState.ACTIVE), (ended, PublicState.COMPLETED)):
-            vector = book.run(ReadStateVectorArgs(execution_id=execution_id)).state_vector
+            vector = book.run(ReadExecutionInfoArgs(execution_id=execution_id)).state_vector
             assert (vector.public_state, vector.blocking_reason) == (state, BlockingReason.NONE)
 
     def test_members_of_a_flow_are_shown_as_blocked_by_their_lanes(self, book):

@@ -9,7 +9,6 @@ from flowfabric.contracts.budgets import (
     GetBudgetStatusArgs,
     OnHardLimit,
     OnSoftLimit,
-    ReadBudgetUsageAndLimitsArgs,
     ReportUsageAdminArgs,
     ResetBudgetArgs,
     UsageApplied,
@@ -54,7 +53,7 @@ def spend(book, tokens):
 
 
 def has_headroom(book):
-    return book.run(ReadBudgetUsageAndLimitsArgs(budget_id=BUDGET)).has_headroom
+    return book.run(GetBudgetStatusArgs(budget_id=BUDGET)).closed_at is None
 
 
 def status(book):

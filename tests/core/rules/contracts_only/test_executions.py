@@ -4,10 +4,7 @@ import pytest
 
 from flowfabric.contracts.reads import (
     GetExecutionNamespaceArgs,
-    ReadCurrentAttemptIndexArgs,
     ReadExecCoreFieldsArgs,
-    ReadTotalAttemptCountArgs,
-    ResolveExecutionFlowIdArgs,
 )
 from flowfabric.core.rules.contracts_only.executions import core_fields
 from tests.core import requests
@@ -18,24 +15,9 @@ def fields(book, execution_id, *names):
     return book.run(ReadExecCoreFieldsArgs(execution_id=execution_id, fields=names)).fields
 
 
-def test_attempts_are_counted_from_the_first_claim_on(book):
-    execution_id = book.create()
-    index, count = (
-        command(execution_id=execution_id)
-        for command in (ReadCurrentAttemptIndexArgs, ReadTotalAttemptCountArgs)
-    )
-    assert (book.run(index), book.run(count)) == (0, 0)
-    fence = book.claim(execution_id)
-    assert (book.run(index), book.run(count)) == (0, 1)
-    book.run(requests.revoke(execution_id))
-    book.claim(execution_id, worker_instance_id=fence.lease_id)
-    assert (book.run(index), book.run(count)) == (1, 2)
-
-
-def test_the_namespace_and_the_flow_of_an_execution(book):
+def test_the_namespace_of_an_execution(book):
     execution_id = book.create()
     assert book.run(GetExecutionNamespaceArgs(execution_id=execution_id)) == NAMESPACE
-    assert book.run(ResolveExecutionFlowIdArgs(execution_id=execution_id)) is None
 
 
 def test_fields_are_text_by_the_names_that_are_asked_for(book):

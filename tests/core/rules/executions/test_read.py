@@ -10,13 +10,9 @@ from flowfabric.contracts.reads import (
     GetExecutionNamespaceArgs,
     GetExecutionResultArgs,
     LeaseSummary,
-    ReadCurrentAttemptIndexArgs,
     ReadExecutionContextArgs,
     ReadExecutionInfoArgs,
     ReadExecutionStateArgs,
-    ReadStateVectorArgs,
-    ReadTotalAttemptCountArgs,
-    ResolveExecutionFlowIdArgs,
 )
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
@@ -27,16 +23,12 @@ OPTIONAL = (
     DescribeExecutionArgs,
     ReadExecutionInfoArgs,
     ReadExecutionStateArgs,
-    ReadStateVectorArgs,
     GetExecutionResultArgs,
     GetExecutionNamespaceArgs,
-    ResolveExecutionFlowIdArgs,
 )
 REQUIRED = (
     ReadExecutionContextArgs,
     ReadRunArgs,
-    ReadCurrentAttemptIndexArgs,
-    ReadTotalAttemptCountArgs,
 )
 
 
@@ -112,7 +104,7 @@ def test_the_info_has_the_state_and_the_three_times(book):
 def test_the_state_and_its_words_agree(book):
     execution_id = book.create()
     for _ in range(2):
-        summary = book.run(ReadStateVectorArgs(execution_id=execution_id))
+        summary = book.run(ReadExecutionInfoArgs(execution_id=execution_id))
         assert summary.state_vector.public_state is book.run(
             ReadExecutionStateArgs(execution_id=execution_id)
         )

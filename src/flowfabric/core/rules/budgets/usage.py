@@ -99,12 +99,11 @@ def _report_keys(args: ReportUsageArgs) -> tuple[Key, ...]:
 
 
 def _admin_keys(args: ReportUsageArgs | ReportUsageAdminArgs) -> tuple[Key, ...]:
-    return (budget_subject(args), *dedup_keys(args.budget_id, args.dedup_key))
-
-
-def dedup_keys(budget_id: str, dedup_key: str | None) -> tuple[Key, ...]:
-    """Return the key of a usage report's deduplication record, or no keys if ``dedup_key`` is empty."""
-    return (key_for(Dedup, "/".join(dedup_scope_and_key(budget_id, dedup_key, ""))),) if dedup_key else ()
+    if not args.dedup_key:
+        return (budget_subject(args),)
+    return budget_subject(args), key_for(
+        Dedup, "/".join(dedup_scope_and_key(args.budget_id, args.dedup_key, ""))
+    )
 
 
 def dedup_scope_and_key(budget_id: str, dedup_key: str | None, request_id: str) -> tuple[str, str]:

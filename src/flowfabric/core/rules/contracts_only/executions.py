@@ -1,4 +1,4 @@
-"""Rules that read single fields of an execution, or tag, block or expire it."""
+"""Rules that read single fields of an execution, or block or expire it."""
 
 from typing import Final
 
@@ -7,13 +7,9 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.blocking import BlockRouteArgs, BlockRouteOutcome, RouteBlocked, RouteBlockRejected
 from flowfabric.contracts.executions import (
-    GetExecutionTagArgs,
     MovedToWaitingChildren,
     MoveToWaitingChildrenArgs,
     MoveToWaitingChildrenResult,
-    SetExecutionTagArgs,
-    SetExecutionTagsArgs,
-    SetExecutionTagsResult,
 )
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.leases import MarkLeaseExpiredArgs, MarkLeaseExpiredResult
@@ -21,18 +17,12 @@ from flowfabric.contracts.reads import (
     ExecCoreFields,
     GetExecutionNamespaceArgs,
     GetExecutionResultArgs,
-    ReadCurrentAttemptIndexArgs,
     ReadExecCoreFieldsArgs,
-    ReadStateVectorArgs,
-    ReadTotalAttemptCountArgs,
-    ResolveExecutionFlowIdArgs,
-    StateSummary,
 )
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.commands import ExpireLeaseArgs
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.attributes import set_execution_tags
 from flowfabric.core.rules.executions.block import KIND_OF_REASON, block_for_reason
 from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.executions.read import (
@@ -42,22 +32,11 @@ from flowfabric.core.rules.executions.read import (
     first_result,
     result_of,
 )
-from flowfabric.core.rules.lanes import with_lane_blocker
 from flowfabric.core.rules.leases.renew import expire_lease
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.state import public_state, state_vector
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.core.work import Work
-
-
-@rule(ReadCurrentAttemptIndexArgs, query=True)
-def read_current_attempt_index(work: Work, args: ReadCurrentAttemptIndexArgs) -> int:
-    return current_attempt_index(work.execution(args.execution_id))
-
-
-@rule(ReadTotalAttemptCountArgs, query=True)
-def read_total_attempt_count(work: Work, args: ReadTotalAttemptCountArgs) -> int:
-    return work.execution(args.execution_id).attempt_count
 
 
 @rule(GetExecutionNamespaceArgs, query=True)
@@ -67,43 +46,12 @@ def get_execution_namespace(work: Work, args: GetExecutionNamespaceArgs) -> str 
     return None if execution is None else execution.namespace
 
 
-@rule(ResolveExecutionFlowIdArgs, query=True)
-def resolve_execution_flow_id(work: Work, args: ResolveExecutionFlowIdArgs) -> str | None:
-    """Return the id of an execution's flow, or None if it is not found or not in a flow."""
-    execution = find_execution(work, args)
-    return None if execution is None else execution.flow_id
-
-
-@rule(ReadStateVectorArgs, query=True)
-def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | None:
-    """Return an execution's state vector and current attempt index, or None if it is not found."""
-    execution = find_execution(work, args)
-    if execution is None:
-        return None
-    vector = state_vector(with_lane_blocker(work, execution))
-    return StateSummary(state_vector=vector, current_attempt_index=current_attempt_index(execution))
-
-
 @rule(GetExecutionResultArgs, reads=first_result, query=True)
 def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | None:
     """Return an execution's encoded result, or None if there is no result yet."""
     execution = find_execution(work, args)
     result = None if execution is None else result_of(work, execution)
     return None if result is None else result.data
-
-
-@rule(GetExecutionTagArgs)
-def get_execution_tag(work: Work, args: GetExecutionTagArgs) -> str | None:
-    """Return the value of one tag, or None if the tag or the execution does not exist."""
-    execution = find_execution(work, args)
-    return None if execution is None else execution.tags.get(args.key)
-
-
-@rule(SetExecutionTagArgs, idempotent=False)
-def set_execution_tag(work: Work, args: SetExecutionTagArgs) -> SetExecutionTagsResult:
-    """Set a single tag through ``set_execution_tags``."""
-    tagging = SetExecutionTagsArgs(execution_id=args.execution_id, tags={args.key: args.value})
-    return set_execution_tags(work, tagging)
 
 
 @rule(MarkLeaseExpiredArgs)

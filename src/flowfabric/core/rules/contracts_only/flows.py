@@ -1,13 +1,8 @@
-"""Rules that get or set one flow tag, or manually resolve a finished member's edges."""
+"""Rules that resolve an edge by hand, or tell whether a member's dependencies block it."""
 
 from flowfabric import errors
 from flowfabric.contracts.flows import (
-    AckCancelMemberArgs,
     BlockedPromoted,
-    CancelMemberAcknowledged,
-    CascadeCompletionArgs,
-    CascadeCompletionResult,
-    CompletionCascaded,
     DependencyAlreadyResolved,
     DependencyImpossible,
     DependencySatisfied,
@@ -15,30 +10,22 @@ from flowfabric.contracts.flows import (
     EligibilityStatus,
     EvaluateFlowEligibilityArgs,
     EvaluateFlowEligibilityResult,
-    GetFlowTagArgs,
     PromoteBlockedToEligibleArgs,
     PromoteBlockedToEligibleResult,
     ResolveDependencyArgs,
     ResolveDependencyResult,
-    SetFlowTagArgs,
-    SetFlowTagsArgs,
-    SetFlowTagsResult,
 )
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.inline_graphs import spill
 from flowfabric.core.records import (
     EdgeGroup,
     Execution,
-    FlowMember,
-    FlowNode,
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.flows.graph import (
     find_edge,
-    find_flow,
     flow_of,
-    flow_subject,
     get_flow,
     progress_of,
     read_graph,
@@ -47,56 +34,10 @@ from flowfabric.core.rules.flows.joins import (
     PENDING,
     edge_subject,
     evaluate_join,
-    follow_upstream,
     settle_edge,
 )
-from flowfabric.core.rules.flows.members import set_flow_tags
 from flowfabric.core.state import is_terminal
 from flowfabric.core.work import Work
-
-
-@rule(SetFlowTagArgs, subject=flow_subject, idempotent=False)
-def set_flow_tag(work: Work, args: SetFlowTagArgs) -> SetFlowTagsResult:
-    """Set a single tag through ``set_flow_tags``."""
-    return set_flow_tags(work, SetFlowTagsArgs(flow_id=args.flow_id, tags={args.key: args.value}))
-
-
-@rule(GetFlowTagArgs, subject=flow_subject, query=True)
-def get_flow_tag(work: Work, args: GetFlowTagArgs) -> str | None:
-    """Return the value of one flow tag, or None if the tag or the flow does not exist."""
-    flow = find_flow(work, args.flow_id)
-    return None if flow is None else flow.tags.get(args.key)
-
-
-@rule(AckCancelMemberArgs)
-def ack_cancel_member(work: Work, args: AckCancelMemberArgs) -> CancelMemberAcknowledged:
-    """Clear a finished flow member's pending cancellation request. Do nothing if there is none."""
-    flow = find_flow(work, args.flow_id)
-    execution = work.read(Execution, args.execution_id)
-    if flow is None or execution is None or execution.flow_id != flow.flow_id:
-        return CancelMemberAcknowledged()
-    member = work.read(FlowMember, f"{flow.identity}/{execution.flow_position}")
-    if member is not None and member.cancel_requested_at is not None and is_terminal(execution):
-        work.edit(member).cancel_requested_at = None
-    return CancelMemberAcknowledged()
-
-
-@rule(CascadeCompletionArgs)
-def cascade_completion(work: Work, args: CascadeCompletionArgs) -> CascadeCompletionResult:
-    """Resolve any outgoing edges of a finished member that are still pending.
-
-    Raises:
-        ExecutionNotFound, ExecutionNotTerminal: checked in this order.
-    """
-    execution = work.execution(args.execution_id)
-    if not is_terminal(execution):
-        raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
-    flow = flow_of(work, execution)
-    if flow is not None and execution.flow_position not in progress_of(work, flow).succeeded:
-        spill(work, flow, progress_of(work, flow))
-    node = work.read(FlowNode, args.execution_id)
-    resolved, skipped = follow_upstream(work, execution, () if node is None else node.outgoing)
-    return CompletionCascaded(resolved=resolved, skipped=skipped)
 
 
 @rule(ResolveDependencyArgs, subject=edge_subject)

@@ -134,8 +134,8 @@ def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
         group.failed += 1
 
 
-def evaluate_join(work: Work, execution_id: str) -> bool:
-    """Evaluate a member's join, and unblock or skip the member. Return whether it was skipped."""
+def evaluate_join(work: Work, execution_id: str) -> None:
+    """Evaluate a member's join, and unblock or skip the member."""
     group = work.edit(get_record(work, EdgeGroup, execution_id))
     if group.state is EdgeGroupState.PENDING:
         group.state = verdict_of(group)
@@ -146,10 +146,8 @@ def evaluate_join(work: Work, execution_id: str) -> bool:
     still_open = open_dependencies(group)
     if group.state is EdgeGroupState.IMPOSSIBLE and not is_terminal(child):
         _skip(work, work.edit(child))
-        return True
-    if child.unresolved_dependencies != still_open:
+    elif child.unresolved_dependencies != still_open:
         wait_for(work, work.edit(child), still_open)
-    return False
 
 
 def wait_for(work: Work, child: Execution, successes: int) -> None:
@@ -218,14 +216,10 @@ def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
     return get_records(work, Edge, [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links])
 
 
-def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
-    """Resolve the given outgoing edges of a member that has ended, or reopen them if it was replayed.
-
-    Returns:
-        The number of edges resolved, and the number of downstream members skipped as a result.
-    """
+def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> None:
+    """Resolve the given outgoing edges of a member that has ended, or reopen them if it was replayed."""
     if upstream.flow_id is None:
-        return 0, 0
+        return
     flow = flow_identity(upstream.flow_id)
     work.load(*[key for link in links for key in _downstream_keys(flow, link)])
     has_ended, downstreams = is_terminal(upstream), []
@@ -245,9 +239,8 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
         else:
             settle_edge(work, edge, upstream)
             downstreams.append(edge.downstream_execution_id)
-    return len(downstreams), sum(
-        [evaluate_join(work, execution_id) for execution_id in dict.fromkeys(downstreams)]
-    )
+    for execution_id in dict.fromkeys(downstreams):
+        evaluate_join(work, execution_id)
 
 
 def _downstream_keys(flow: str, link: Link) -> tuple[Key, ...]:
