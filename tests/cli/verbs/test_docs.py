@@ -89,15 +89,54 @@ def test_a_search_prints_passages_with_every_word_under_an_address_that_can_be_p
         assert row["text"] in docs(f"{row['page']}#{row['section']}").out
 
 
-def test_a_search_finds_one_row_item_or_paragraph_and_ignores_the_targets_of_links(
-    docs, tmp_path, monkeypatch
-):
-    page = "# A\n\nOne\n`fox`.\n\n- hen\n- fox\n  runs\n\n| fox |\n| hen |\n\n[hen](fox.md)\n"
-    (tmp_path / "essentials.md").write_text(f"{page}\n## Fox\n\nx\n\ny\n")
+@pytest.fixture
+def search(docs, tmp_path, monkeypatch):
+    """Return a function that searches a manual of one guide and one reference page."""
     monkeypatch.setattr(manual, "_FOLDERS", [tmp_path])
-    found = [json.loads(line)["text"] for line in docs("--search", "fox", "--json").out.splitlines()]
-    assert found == ["x", "One\n`fox`.", "- fox\n  runs", "| fox |"]
-    assert "no passage" in docs("--search", "fox (.*").err
+    (tmp_path / "reference").mkdir()
+
+    def search(text, guide, reference=""):
+        (tmp_path / "essentials.md").write_text(f"# A\n\n{guide}\n")
+        (tmp_path / "reference" / "api.md").write_text(f"# B\n\n{reference}\n")
+        printed = docs("--search", text, "--json")
+        return [json.loads(line)["text"] for line in printed.out.splitlines()]
+
+    return search
+
+
+def test_a_search_finds_one_row_item_or_paragraph_and_ignores_the_targets_of_links(search):
+    page = "One\n`fox`.\n\n- hen\n- fox\n  runs\n\n| fox |\n| hen |\n\n[hen](fox.md)\n\n## Fox\n\nx\n\ny"
+    heading, *others = search("fox", page)
+    assert (heading, sorted(others)) == ("x", ["- fox\n  runs", "One\n`fox`.", "| fox |"])
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        pytest.param("late", ["A late run."], id="no part of a word"),
+        pytest.param("RETRYING", ["It retries steps."], id="another form"),
+        pytest.param("How do I retry a step?", ["It retries steps."], id="a question"),
+        pytest.param("late run", ["A late run."], id="only passages with all words"),
+        pytest.param("late zebra", ["A late run."], id="else those with some"),
+        pytest.param('"late OR NOT (.* text:', ["A late run."], id="no operators"),
+        pytest.param("zebra", [], id="nothing"),
+        pytest.param("???", [], id="no word"),
+    ],
+)
+def test_a_search_matches_words(search, text, found):
+    assert search(text, "Run a template with `acks_late`.\n\nA late run.\n\nIt retries steps.") == found
+
+
+def test_a_search_puts_guides_first_and_then_the_best_match(search):
+    guide = ["The dead letter is kept.", "The letter is kept dead.", *"uvwxyz"]
+    found = search("dead letter", "\n\n".join(reversed(guide)), "## Dead letter\n\nDead letter.")
+    assert found == [*guide[:2], "Dead letter."]
+
+
+@pytest.mark.slow
+def test_a_search_says_when_no_passage_has_all_the_words(docs):
+    assert "these have some" in docs("--search", "retry zebra").err
+    assert "no passage has all the words of 'zebra'\n" in docs("--search", "zebra").err
 
 
 @pytest.mark.slow

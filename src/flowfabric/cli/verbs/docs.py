@@ -1,12 +1,12 @@
 """The command that lists, prints and searches the manual."""
 
-import re
 from argparse import Namespace
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final
 
 from flowfabric.cli.exits import UsageError
+from flowfabric.cli.manual_search import search_manual
 from flowfabric.cli.output import print_each, print_note, print_result
 from flowfabric.util.manual import FIRST_PAGE, Page, manual_pages
 
@@ -54,23 +54,12 @@ def docs(arguments: Namespace) -> int:
 
 
 def _search(arguments: Namespace, pages: Iterable[Page], *, limit: int | None) -> int:
-    """Print the passages that have every word, first those whose heading or text has them as a phrase."""
-    words = arguments.search.casefold().split()
-    phrase, found = " ".join(words), []
-    for page in pages:
-        for section in page.sections():
-            heading = section.title.casefold()
-            for number, passage in enumerate(section.passages()):
-                text = re.sub(r"(?<=\])\([^)\s]*\)", "", passage).casefold()
-                # A heading alone finds the first passage of its section.
-                is_found = number == 0 or any(word in text for word in words)
-                if is_found and all(word in text or word in heading for word in words):
-                    rank = 0 if number == 0 and phrase in heading else 1 if phrase in text else 2
-                    found.append((rank, {"page": page.name, "section": section.anchors[0], "text": passage}))
-    rows = [row for _, row in sorted(found, key=lambda pair: pair[0])]
-    shown = rows[:limit]
-    note = "" if rows else f"no passage has all the words of {arguments.search!r}"
-    if others := rows[len(shown) :]:
+    """Print the passages that match best, up to ``limit``, and name the pages of the others."""
+    rows, have_all_words = search_manual(pages, arguments.search)
+    shown, note = rows[:limit], ""
+    if not have_all_words:
+        note = f"no passage has all the words of {arguments.search!r}{'; these have some' if rows else ''}"
+    elif others := rows[len(shown) :]:
         names = ", ".join(dict.fromkeys(row["page"] for row in others))
         note = f"{len(others)} more in {names}; add a word, or name a page before --search"
     lines = "\n\n".join(f"{row['page']}#{row['section']}:\n{row['text']}" for row in shown)
