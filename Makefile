@@ -79,7 +79,7 @@ test-windows: $(READY) ## test on Windows Python under Wine; ARGS="--help" says 
 coverage: $(READY) ## measure the source lines that the quick and the other tests reach; ARGS="--part quick" runs one part
 	@$(PY) -m tools.line_coverage -n $(JOBS) --dist worksteal $(ARGS)
 
-compat: $(READY) ## check the last release's programs and workers, and all releases' stores; ARGS=--all uses every kind of store
+compat: $(READY) ## check the last release's programs, its lock-out, and all releases' stores; ARGS=--all uses every kind of store
 	@$(PY) -m tests.project.compat $(ARGS)
 
 check: $(READY) ## format and lint of all code, types and imports of the source, and its lines by folder

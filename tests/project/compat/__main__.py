@@ -17,13 +17,15 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+from flowfabric.stores.formats import STORE_FORMAT
 from tests.project.compat import changelog, programs, scenes, stored_types, surface_changes
+from tests.project.compat.lock_out import lock_out
 from tests.project.compat.releases import CannotJudge, check_out, releases, today
 from tests.project.tree import ROOT
 from tests.support import postgres, valkey
 from tests.support.servers import CannotStart
 
-PARTS = ("surface", "defaults", "stored-types", "programs", "upgrade", "side-by-side")
+PARTS = ("surface", "defaults", "stored-types", "programs", "upgrade", "lock-out")
 STORES = ("sqlite", "postgres", "valkey")
 LOGS = ROOT / "build" / "compat"
 
@@ -55,8 +57,9 @@ def unnamed(breaks):
 
 def check_surface(release):
     old = described(release, "surface", release.tree)
-    new = described(today(), "surface", "-", given=old)
-    return unnamed(surface_changes.changes(old, new))
+    withdrawn = ", ".join(old.pop("withdrawn"))
+    lines = surface_changes.changes(old, described(today(), "surface", "-", given=old))
+    return unnamed(lines + [f"flowfabric.contracts: no longer public: {withdrawn}"] * bool(withdrawn))
 
 
 def check_defaults(release):
@@ -67,9 +70,7 @@ def check_defaults(release):
 
 
 def check_stored_types(release):
-    return unnamed(
-        stored_types.changes(described(release, "stored_types"), described(today(), "stored_types"))
-    )
+    return stored_types.unhandled(described(release, "stored_types"), described(today(), "stored_types"))
 
 
 def check_programs(release, jobs):
@@ -97,8 +98,7 @@ def check_scene(scene, release, store):
         else:
             url = start_server(store, stack)
         try:
-            with scenes.staged(url, folder, release) as stage:
-                scene(stage, release, today())
+            scene(url, folder, release, today())
         except scenes.Faults as faults:
             kept = shutil.copytree(folder, LOGS / f"{scene.__name__}-{release.number}-{store}")
             return [*faults.args, f"The logs are in {kept.relative_to(ROOT)}."]
@@ -114,8 +114,9 @@ def checks(versions, options):
     yield "surface", last, None, partial(check_surface, last)
     yield "defaults", last, None, partial(check_defaults, last)
     yield "stored-types", last, None, partial(check_stored_types, last)
+    older = versions[max(release.number for release in releases() if release.store_format < STORE_FORMAT) - 1]
     for store in options.store or STORES:
-        yield "side-by-side", last, store, partial(check_scene, scenes.side_by_side, last, store)
+        yield "lock-out", older, store, partial(check_scene, lock_out, older, store)
     for release in reversed(versions):
         for store in options.store or (STORES if options.all or release is last else ["sqlite"]):
             yield "upgrade", release, store, partial(check_scene, scenes.upgrade, release, store)

@@ -23,6 +23,10 @@ def named_breaks(release, changelog=None):
 
 
 def is_named(line, steps):
-    """Return whether a step has a break's name. A command and its flag may also stand apart in one step."""
+    """Return whether a step has a break's name. A command and its flag may also stand apart in one step.
+
+    A field's name also stands for the constructor's parameter, and for the member of the HTTP schema.
+    """
     name = line.partition(": ")[0]
-    return any(name in spans or (" --" in name and set(name.split()) <= spans) for spans in steps)
+    field = re.sub(r"^(?:Plain)?(\w+)(?:\((\w+)=\)|\.(\w+))$", r"\1.\2\3", name)
+    return any({name, field} & spans or (" --" in name and set(name.split()) <= spans) for spans in steps)

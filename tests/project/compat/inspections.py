@@ -1,4 +1,4 @@
-"""Checks of a whole store, which the last release and today's code both run.
+"""Checks of a whole store, which the last release or today's code runs.
 
 Each takes the actor, and yields its faults.
 """

@@ -1,4 +1,4 @@
-"""The scenes in which versions hand work over: an upgrade, and two versions side by side.
+"""The scene in which a release hands its unfinished work over to today's code.
 
 This module directs processes of both versions, and never opens a store itself.
 """
@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from datetime import UTC, datetime
 
 from tests.project.tree import ROOT
@@ -48,27 +48,24 @@ class Process:
             text=True,
         )
 
-    def send(self, *call):
+    def call(self, *call):
+        """Call a method of the actor, and raise the faults that it finds."""
         print(json.dumps(call), file=self._process.stdin, flush=True)
-
-    def receive(self):
         line = self._process.stdout.readline()
-        return [
-            f"{self.version.name}: {fault}"
-            for fault in (json.loads(line) if line else ["the process has ended"])
-        ]
+        if faults := json.loads(line) if line else ["the process has ended"]:
+            raise Faults(*(f"{self.version.name}: {fault}" for fault in faults))
+
+    def for_each(self, namespaces, method, *arguments):
+        for namespace in namespaces:
+            self.call(method, namespace, *arguments)
+
+    def each_case(self, namespaces, *methods):
+        for method in methods:
+            self.for_each(namespaces, "each_case", method)
 
     def kill(self):
         with self._process:
             self._process.kill()
-
-
-def call(*calls):
-    """Make calls, each a process and its arguments. Different processes work at the same time."""
-    for process, *arguments in calls:
-        process.send(*arguments)
-    if faults := [fault for process, *_ in calls for fault in process.receive()]:
-        raise Faults(*faults)
 
 
 class Stage:
@@ -76,8 +73,6 @@ class Stage:
 
     def __init__(self, url, folder, release, stack):
         self.url, self.folder, self.release, self._stack = url, folder, release, stack
-        self.servers = {}
-        """The URL of each namespace that is reached through a server."""
         self._hours = 0
         self._clock = stack.enter_context((folder / "clock").open("wb", buffering=0))
         self._set_clock()
@@ -97,123 +92,41 @@ class Stage:
         self._stack.callback(process.kill)
         return process
 
-    def join(self, roles, *methods):
-        """Let each process open its namespaces, and call further methods for them."""
-        call(
-            *(
-                (process, "open", name, self.servers.get(name))
-                for process, names in roles.items()
-                for name in names
-            )
-        )
-        for method in methods:
-            call(*((process, method, name) for process, names in roles.items() for name in names))
-
-    def begin(self, clients, workers):
-        """Bring every case to where it is left, and kill the first workers.
-
-        Args:
-            clients: the namespaces of each process that submits.
-            workers: the namespaces of each version's first worker.
-        """
-        doomed = {self.start(version, is_first=True): names for version, names in workers.items()}
-        self.join(doomed, "work")
-        each_case(clients, "begin", "read")
-        for process in doomed:
-            process.kill()
-        each_case(clients, "leave", "read")
-
-    def finish(self, clients, workers):
-        """Finish every case, and judge it. Both arguments map running processes to their namespaces."""
-        each_case(clients, "read")
-        call(*((process, "work", name) for process, names in workers.items() for name in names))
-        each_case(clients, "resume", "before_jump", "stays_open")
-        self.jump()
-        each_case(clients, "finish", "count_effects")
-
-    def remove_all(self, version, names):
-        """Remove every run, once its idempotency key has expired."""
-        self.jump(hours=25)
-        process = self.start(version)
-        call((process, "inspect", "removal", *names), (process, "audit"))
+    def join(self, version, names, *, is_first=False):
+        """Start a process that has opened these namespaces."""
+        process = self.start(version, is_first=is_first)
+        process.for_each(names, "open")
+        return process
 
 
-def each_case(clients, *methods):
-    for method in methods:
-        call(*((process, "each_case", name, method) for process, names in clients.items() for name in names))
-
-
-@contextmanager
-def staged(url, folder, release):
-    with ExitStack() as stack:
-        yield Stage(url, folder, release.number, stack)
-
-
-def upgrade(stage, release, today):
-    """A release leaves work of every kind, and stops. Today's code opens the store, and finishes the work."""
+def upgrade(url, folder, release, today):
+    """A release leaves work of every kind, and stops. Today's code migrates the store, and finishes it."""
     names = ["plain", "coded"] if release.number >= 3 else ["plain"]
-    old = stage.start(release)
-    stage.join({old: names})
-    stage.begin({old: names}, {release: names})
-    if release.number == today.number - 1:
-        call((old, "inspect", "completeness"))
-    old.kill()
-    new = stage.start(today)
-    stage.join({new: names})
-    call((new, "audit"), (new, "inspect", "reads", "plain"))
-    stage.finish({new: names}, {new: names})
-    call((new, "audit"))
-    new.kill()
-    stage.remove_all(today, names)
+    with ExitStack() as stack:
+        stage = Stage(url, folder, release.number, stack)
+        old, doomed = stage.join(release, names), stage.join(release, names, is_first=True)
+        doomed.for_each(names, "work")
+        old.each_case(names, "begin", "read")
+        doomed.kill()
+        old.each_case(names, "leave", "read")
+        if release.number == today.number - 1:
+            old.call("inspect", "completeness")
+        old.kill()
 
+        new = stage.start(today)
+        new.call("migrate")
+        new.for_each(names, "open")
+        new.call("audit")
+        new.call("inspect", "reads", "plain")
+        new.each_case(names, "read")
+        new.for_each(names, "work")
+        new.each_case(names, "resume", "before_jump", "stays_open")
+        stage.jump()
+        new.each_case(names, "finish", "count_effects")
+        new.call("audit")
+        new.kill()
 
-def side_by_side(stage, release, today):
-    """Both versions work on one store, and finish each other's runs. Then the release goes on alone.
-
-    | namespace | begun by | finished by |
-    | --- | --- | --- |
-    | ``forward`` | the release | today's code |
-    | ``backward`` | today's code | the release |
-    | ``mixed`` | workers of both | workers of both |
-    | ``served`` | the release, through today's server | the same |
-    | ``alone_coded`` | today's code | the release, after today's code has stopped |
-    | ``sharing`` | today's code, with tenants and ``per`` | the release, both, and today's code in turn |
-    """
-    old, new, server = stage.start(release), stage.start(today), stage.start(today)
-    call((server, "serve"))
-    share_a_provider(stage.start(release), new)
-    stage.servers["served"] = (stage.folder / "server").read_text()
-    both = ["forward", "backward", "mixed"]
-    stage.join({old: [*both, "served"], new: both})
-    stage.begin(
-        {old: ["forward", "served"], new: ["backward", "mixed"]},
-        {release: ["forward", "mixed", "served"], today: ["backward", "mixed"]},
-    )
-    call((old, "audit"), (old, "inspect", "reads", "backward"), (new, "inspect", "reads", "mixed"))
-    stage.finish(
-        {old: ["backward", "mixed", "served"], new: ["forward"]},
-        {old: ["backward", "mixed", "served"], new: ["forward", "mixed"]},
-    )
-    stage.join({new: ["alone_coded"]})
-    stage.begin({new: ["alone_coded"]}, {today: ["alone_coded"]})
-    for process in (old, server):
-        process.kill()
-    old = stage.start(release)
-    call((new, "audit"), (old, "inspect", "reads", "forward"))
-    new.kill()
-
-    stage.join({old: ["alone_coded"]})
-    stage.finish({old: ["alone_coded"]}, {old: ["alone_coded"]})
-    call((old, "audit"))
-    old.kill()
-    stage.remove_all(release, ["backward", "forward", "mixed", "served", "alone_coded", "sharing"])
-
-
-def share_a_provider(old, new):
-    """Tenants' runs under a quota and budgets: the release works alone, then both, then today's code."""
-    call((old, "share", "join"), (new, "share", "join"))
-    for workers in ([old], [old, new]):
-        call((new, "share", "submit"))
-        call(*((process, "share", "work") for process in workers))
-    old.kill()  # Its duties would go on resetting the budget.
-    call((new, "share", "alone"))
+        stage.jump(hours=25)  # The idempotency keys expire, so that every run can be removed.
+        remover = stage.start(today)
+        remover.call("inspect", "removal", *names)
+        remover.call("audit")

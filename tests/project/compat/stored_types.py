@@ -1,8 +1,8 @@
 """The types of stored data, as their encoded form shows them, and their differences between two versions.
 
 ``python -m tests.project.compat.stored_types`` prints the description. Classes and attributes may be renamed
-freely, as long as the stored names, positions, defaults and values stay. The last release must be able to
-read what today's code writes, so a new record kind, value or alternative is a difference too.
+freely, as long as the stored names, positions, defaults and values stay. The last release never reads what
+today's code writes, so a new record kind, value or alternative is no difference.
 """
 
 import importlib
@@ -46,6 +46,12 @@ OUTSIDE_RECORDS = {
 
 After renaming such a class, write both names, as in ``Old|New``.
 """
+
+HANDLED = {
+    "stored record bulk request keep_journal: default None instead of False": "a command omits no default",
+    "stored record worker reads_stored_retention: gone": "it only told the workers of 0.2.0 from later ones",
+}
+"""The differences from the last release that lose no data, each with the reason."""
 
 
 def describe_all():
@@ -110,11 +116,17 @@ def describe_field(field, structs):
     }
 
 
+def unhandled(old, new):
+    """Return the differences that ``HANDLED`` does not list, and its entries that match none."""
+    found = changes(old, new)
+    stale = [f"{line}: listed in HANDLED, but no difference" for line in HANDLED if line not in found]
+    return [line for line in found if line not in HANDLED] + stale
+
+
 def changes(old, new):
-    """Return the differences that could keep one version from reading the other's data."""
+    """Return the differences that could keep today's code from reading the release's data."""
     comparison, before, after = Comparison(old["structs"], new["structs"]), old["roots"], new["roots"]
     found = [f"stored {label}: gone" for label in before.keys() - after]
-    found += [f"stored {label}: new, so the release cannot read it" for label in after.keys() - before]
     for label in filter(after.__contains__, before):
         found += comparison.types(f"stored {label}", before[label], after[label])
     return sorted(found)
@@ -128,7 +140,6 @@ class Comparison:
 
     def types(self, place, old, new):
         yield from (f"{place}: no longer takes {name}" for name in old.keys() - new)
-        yield from (f"{place}: takes {name}, which the release cannot read" for name in new.keys() - old)
         for name in sorted(old.keys() & new):
             for parts in zip(old[name].get("parts", ()), new[name].get("parts", ()), strict=True):
                 yield from self.types(place, *parts)

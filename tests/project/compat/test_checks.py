@@ -105,6 +105,7 @@ CHANGELOG = """
 
 - **`shop.Door` and `Run.wait(timeout=)` are gone.**
   Use `EntryPoint`.
+- **`Order.note` is gone.**
 - **`--limit` is gone from `submit` and `schedule`.**
 - **`--version` is gone from `list`.**
 
@@ -127,7 +128,17 @@ CHANGELOG = """
 
 
 @pytest.mark.central
-@pytest.mark.parametrize("name", ["shop.Door", "Run.wait(timeout=)", "schedule --limit", "docs/steps.md"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "shop.Door",
+        "Run.wait(timeout=)",
+        "schedule --limit",
+        "docs/steps.md",
+        "Order(note=)",
+        "PlainOrder.note",
+    ],
+)
 def test_a_break_passes_if_the_first_line_of_a_new_upgrade_step_names_it(name):
     assert changelog.is_named(f"{name}: gone", changelog.named_breaks("0.2.0", CHANGELOG))
 
@@ -191,8 +202,8 @@ def stored(*fields, label="record order", **options):
         (stored(PHASE, ("tries", int, 1)), [" tries: default 1 instead of 0"]),
         (stored(PHASE, ("note", str), TRIES), [" note: new, and required"]),
         (stored(("phase", enum.StrEnum("Phase", "open")), TRIES), [" phase: no longer takes 'done'"]),
-        (stored(PHASE, ("tries", int | None, 0)), [" tries: takes none, which the release cannot read"]),
-        (stored(PHASE, TRIES, label="record orders"), [": gone", "s: new, so the release cannot read it"]),
+        (stored(PHASE, ("tries", int | None, 0)), []),
+        (stored(PHASE, TRIES, label="record orders"), [": gone"]),
     ],
 )
 def test_a_changed_stored_type_is_named(today, lines):
@@ -212,9 +223,9 @@ def test_every_listed_struct_is_found():
     assert stored_types.OUTSIDE_RECORDS.keys() <= stored_types.describe_all()["roots"].keys()
 
 
-def test_the_releases_are_numbered_in_order_and_the_last_has_todays_format():
+def test_the_releases_are_numbered_in_order_and_none_has_a_later_format():
     assert [release.number for release in releases()] == [*range(1, today().number)]
-    assert releases()[-1].store_format == STORE_FORMAT
+    assert releases()[-1].store_format <= STORE_FORMAT
 
 
 @pytest.mark.library

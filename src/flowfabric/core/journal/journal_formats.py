@@ -1,7 +1,7 @@
 """Which journal formats a worker reads, and in which one it begins a journal.
 
 A journal has the format of the worker whose claim begins it, and is handed only to workers that read this
-format. Workers of earlier releases state no formats, so their commands stand for those of their release.
+format. A worker in another language may state no formats, and then reads only the first ones.
 """
 
 from collections.abc import Collection

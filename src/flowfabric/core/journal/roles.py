@@ -277,7 +277,7 @@ def role_of(entry: Entry) -> Role:
 
 
 def checked_role(text: str, kind: JournalKind) -> str:
-    """Return the role that a command states for an entry. It is empty if an earlier release has sent it.
+    """Return the role that a command states for an entry. A worker in another language may state none.
 
     Raises:
         InvalidInput: no entry of this kind has that role.

@@ -12,8 +12,6 @@ HALTED = "halted"
 LATER = 1_800
 """The length of every timer, in seconds. The clock jumps by an hour once, so each ends in that jump."""
 MONTH = 30 * 24 * 3_600
-ONE_VERSION = "one-version"
-"""A lane whose runs are begun by workers of one version, even where two versions work together."""
 PATIENCE_S = 240
 """The limit of each wait. Only a failing case uses it up."""
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from flowfabric import FlowFabric, Task
 from flowfabric.contracts.blocking import PauseExecutionArgs, UnpauseExecutionArgs
 from flowfabric.errors import ExecutionNotEligible
-from tests.project.compat.cases.base import HALTED, LATER, ONE_VERSION, Case, Untouched, handler, same, soon
+from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
 
 STAY = {"stay": 1} if "stay" in inspect.signature(FlowFabric.handler).parameters else {}
 PER_WORKER = {"per_worker": 1} if "per_worker" in inspect.signature(FlowFabric.handler).parameters else {}
@@ -121,8 +121,7 @@ class HeldBack(Case):
         # The apps of the first releases with this case are strict, and their handlers have no such option.
         super().register(name, **options, **({} if self.ff._strict else {"strict": True}))
 
-    # Only the same code reports drift, so another version's worker would complete the run.
-    @handler(resident=False, lane=ONE_VERSION)
+    @handler(resident=False)
     async def main(self, task: Task) -> list:
         def sign(token: str) -> str:
             return self.do("first")

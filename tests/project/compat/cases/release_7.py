@@ -29,7 +29,6 @@ class StoredRetention(Case):
     async def verify(self):
         status = await self.ff.retention()
         same("stored period", status.stored.retention_ms, MONTH * 1_000)
-        same("workers that ignore it", status.earlier_workers, ())
 
 
 class DeclaredSteps(Case):
