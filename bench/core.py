@@ -15,7 +15,7 @@ from flowfabric.core.registry import RULES
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.engine.commits import apply_rule, build_commit
 from flowfabric.engine.ids import new_attempt_id, new_execution_id, new_lease_id
-from flowfabric.util.discovery import import_submodules
+from flowfabric.engine.implementations import register_all
 
 COMMANDS = 5_000
 NOW = 1_800_000_000_000
@@ -26,7 +26,7 @@ POLICIES: dict[str, ExecutionPolicy] = {}
 
 async def measure(url: str, *, commands: int = COMMANDS) -> list[Figure]:
     """Microseconds a command: check, decide, remember the outcome, build its part of the commit."""
-    import_submodules("flowfabric.core.rules")
+    register_all()
     created = [creation_of() for _ in range(commands)]
     working_set = _EmptyStore()
     create_us, _ = _time(created, working_set)

@@ -20,6 +20,7 @@ from flowfabric.contracts.states import PublicState, state_word
 from flowfabric.core.registry import RULES, result_type_of
 from flowfabric.core.state import SITUATIONS, TRANSITIONS
 from flowfabric.engine.duties.table import DUTIES, Duty
+from flowfabric.engine.implementations import register_all
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.operations.registry import OPERATIONS
 from flowfabric.observability.gauges import GAUGES
@@ -36,6 +37,8 @@ from tools.api import render_api
 from tools.contract_types import public_commands, render_contract_types
 from tools.dashboard import render_dashboard
 from tools.public import API, LOW_LEVEL, render_modules
+
+register_all()
 
 ROOT = Path(__file__).parents[1]
 SCENARIOS = ROOT / "tests" / "project" / "scenarios.md"

@@ -41,6 +41,9 @@ from flowfabric.core.state import TRANSITIONS, Situation, situation_of, state_ve
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.core.work import Envelope, Frame, Missing, Work, WorkingSet
 from flowfabric.engine.commits import apply_rule
+from flowfabric.engine.implementations import register_all
+
+register_all()
 
 R = TypeVar("R")
 E = TypeVar("E", bound=Exception)

@@ -14,6 +14,7 @@ import pytest
 from flowfabric.contracts import CreateExecutionArgs, LeaseFence
 from flowfabric.core.registry import RULES, result_type_of
 from flowfabric.engine import codecs, event_loop, new_work, transactions
+from flowfabric.engine.implementations import register_all
 from flowfabric.engine.long_polls import LONG_POLLS
 from flowfabric.engine.operations.registry import OPERATIONS
 from flowfabric.server.permissions import OPERATION_ROLES, Role
@@ -23,6 +24,8 @@ from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.library import library
 from flowfabric.task.leases import writes
+
+register_all()
 
 COMMANDS = {kind for kind in (*RULES, *OPERATIONS) if kind.__module__.startswith("flowfabric.")}
 PAYLOAD_TYPES = {bytes, msgspec.Raw}

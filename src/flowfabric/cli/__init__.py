@@ -15,9 +15,9 @@ from importlib import import_module
 from flowfabric.cli.exits import run_guarded
 from flowfabric.cli.parser import parse_arguments
 from flowfabric.cli.project import Project, applied_project
-from flowfabric.cli.reference import render_cli_reference
 lazy from flowfabric.cli.hash_seed import HashSeedAdoption
 lazy from flowfabric.cli.ignored_options import check_ignored_options
+lazy from flowfabric.cli.reference import render_cli_reference
 lazy from flowfabric.cli.run_keys import run_with_key
 lazy from flowfabric.cli.session import run
 lazy from flowfabric.cli.settings import applied_settings
@@ -67,7 +67,10 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
             code = verb(arguments)
             return code if isinstance(code, int) else int(run(code))
 
-    return run_guarded(run_verb)
+    code = run_guarded(run_verb)
+    if argv is None:
+        gc.freeze()  # The process is about to exit, and need not search its objects for cycles first.
+    return code
 
 
 def _has_task_id(arguments: Namespace) -> bool:

@@ -1,8 +1,8 @@
 """Examples for common tasks, which ``--help`` prints where a newcomer would look for them."""
 
 import argparse
-import textwrap
 from typing import Final
+lazy import textwrap
 
 COMMON_TASKS: Final = """\
 common tasks:

@@ -18,11 +18,11 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
-from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
 from flowfabric.util import platform
 from flowfabric.util.escapes import escape_json, escape_line
+lazy from flowfabric.contracts.wire import to_wire
 lazy from flowfabric.core.payloads.coded_payloads import describe
 lazy from flowfabric.core.payloads.payload_marks import without_marks
 

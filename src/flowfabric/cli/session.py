@@ -17,15 +17,15 @@ lazy import uvloop
 
 from flowfabric.cli.exits import INTERRUPTED, OK, UsageError, invalid_as_usage
 from flowfabric.cli.output import print_note, printable
-from flowfabric.client.connect import server_engine
 from flowfabric.contracts.base import Command
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.layers import Layer
 from flowfabric.stores.urls import is_server, missing_file, require_store, store_for, unless_own_password
-from flowfabric.util.stop_signals import handle_stop_signals
 lazy from flowfabric.app import FlowFabric
+lazy from flowfabric.client.connect import server_engine
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.stores.passwords import PasswordFunction
+lazy from flowfabric.util.stop_signals import handle_stop_signals
 
 log = logging.getLogger("flowfabric.cli")
 

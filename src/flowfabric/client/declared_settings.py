@@ -10,14 +10,14 @@ from typing import Any, Final, TypeAlias, cast
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.client.run_calls import CallName, Sender, send
-from flowfabric.client.schedules import schedule_declaration
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import CreateBudgetArgs, DeclareBudgetArgs
 from flowfabric.contracts.overrides import Declared, Declarer
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, DeclareQuotaPolicyArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs, ScheduleUpdated
 from flowfabric.handlers import Handler
+lazy from flowfabric.client.run_calls import CallName, Sender, send
+lazy from flowfabric.client.schedules import schedule_declaration
 lazy from flowfabric.engine.interface import AnyEngine
 
 Creation: TypeAlias = CreateBudgetArgs | CreateQuotaPolicyArgs | CreateScheduleArgs

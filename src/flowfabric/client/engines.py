@@ -11,9 +11,9 @@ from contextvars import ContextVar
 from typing import Any, Final, Unpack
 
 from flowfabric.contracts.base import Command
-from flowfabric.engine.event_loop import OwnerLoop, running_loop
 from flowfabric.errors import Unavailable
 lazy from flowfabric.engine.duties import DutyRunner
+lazy from flowfabric.engine.event_loop import OwnerLoop, running_loop
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.engine.layers import BatchOptions, CallOptions
 

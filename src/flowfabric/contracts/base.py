@@ -5,6 +5,8 @@ An outcome describes a result; its tag is the variant's name on the wire. Subcla
 automatically frozen and keyword-only.
 """
 
+from annotationlib import Format, get_annotate_from_class_namespace
+from contextlib import suppress
 from typing import Any, dataclass_transform
 
 import msgspec
@@ -18,6 +20,10 @@ class FrozenMeta(msgspec.StructMeta):
 
     def __new__(mcls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
         """Create the struct class, defaulting to ``frozen=True``, ``kw_only=True`` and ``gc=False``."""
+        # msgspec would evaluate the annotations in a way that allows undefined names, and is far slower.
+        if annotate := get_annotate_from_class_namespace(namespace):
+            with suppress(NameError):
+                namespace["__annotations__"] = annotate(Format.VALUE)
         options = {"frozen": True, "kw_only": True, "gc": False, **options}
         return super().__new__(mcls, name, bases, namespace, **options)
 

@@ -15,7 +15,7 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.predicates import hints_of
 from flowfabric.core.journal.roles import Role, role_of
-from flowfabric.util.redaction import mask
+lazy from flowfabric.util.redaction import mask
 
 STORED: Final = frozenset({
     "admission_summary", "blocking_detail", "error", "failure_reason", "failure_traceback", "if_waived",

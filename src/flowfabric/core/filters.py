@@ -11,16 +11,16 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
 from flowfabric.core.awaited_runs import with_first_cause
-from flowfabric.core.error_patterns import ELLIPSIS, pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.payloads.payload_marks import split_labels
 from flowfabric.core.projection import project
 from flowfabric.core.state import is_paused, is_terminal, public_state
 from flowfabric.core.vocabulary import Continuation
-from flowfabric.util.answer_tokens import CANDIDATE
-from flowfabric.util.redaction import mask
+lazy from flowfabric.core.error_patterns import ELLIPSIS, pattern_of
 lazy from flowfabric.core.records import Execution
+lazy from flowfabric.util.answer_tokens import CANDIDATE
+lazy from flowfabric.util.redaction import mask
 
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 FAILING: Final = "failing"

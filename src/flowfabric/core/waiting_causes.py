@@ -11,17 +11,17 @@ from msgspec.structs import replace
 from flowfabric.contracts.explaining import Explanation, WaitingCause, WaitingReason
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain import explanation_of
-from flowfabric.core.explain.blockers import explain_blocker, pause_ending
 from flowfabric.core.explain.facts import Facts, Reason
-from flowfabric.core.explain.slots import LONG_WAIT_MS, with_full_workers
-from flowfabric.core.explain.workers import (
+from flowfabric.core.records import Blocker, Execution
+from flowfabric.core.vocabulary import BlockerKind
+lazy from flowfabric.core.explain.blockers import explain_blocker, pause_ending
+lazy from flowfabric.core.explain.slots import LONG_WAIT_MS, with_full_workers
+lazy from flowfabric.core.explain.workers import (
     capable_workers,
     explain_active,
     explain_missing_worker,
     explain_place_in_queue,
 )
-from flowfabric.core.records import Blocker, Execution
-from flowfabric.core.vocabulary import BlockerKind
 
 NEEDS_OPERATOR: Final = frozenset(
     {

@@ -13,8 +13,8 @@ from flowfabric.contracts.base import Command
 from flowfabric.contracts.limits import DAY_MS, SAFE_INTEGER_MAX
 from flowfabric.core.commands import AddBudgetTallyArgs
 from flowfabric.core.records import FORGOTTEN, BudgetLedger, Record
-from flowfabric.core.rules.tallies import budget_tally_keys
 from flowfabric.engine.ids import new_uuid4
+lazy from flowfabric.core.rules.tallies import budget_tally_keys
 lazy from flowfabric.engine.cache import RecordCache
 
 HOURS: Final = 24

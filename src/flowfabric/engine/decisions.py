@@ -18,15 +18,12 @@ from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
 from flowfabric.core.records import Key
 from flowfabric.core.registry import RULES, Latest, no_reads
-from flowfabric.core.rules.shared.fencing import key_of_writes
 from flowfabric.core.work import Envelope, Missing, Work, WorkingSet
 from flowfabric.engine.commits import apply_rule
 from flowfabric.engine.new_work import SUBMITTING, is_new_work
 from flowfabric.stores.base import Held, RecordStore
-from flowfabric.util.discovery import import_submodules
+lazy from flowfabric.core.rules.shared.fencing import key_of_writes
 lazy from flowfabric.engine.cache import RecordCache
-
-import_submodules("flowfabric.core.rules")  # Each module registers its rules.
 
 LOADS_MAX: Final = 1_100
 """The maximum number of store loads per batch.

@@ -3,9 +3,9 @@
 import logging
 
 from flowfabric.core.instants import moment_of
-from flowfabric.core.rules.schedules.due_times import NO_PROCESS_RUNNING, NO_WORKER
 from flowfabric.util.user_warnings import WarningLog, warn
 from flowfabric.util.warning_codes import Code
+lazy from flowfabric.core.rules.schedules.due_times import NO_PROCESS_RUNNING, NO_WORKER
 lazy from flowfabric.stores.base import Commit
 
 log = logging.getLogger("flowfabric.scanners")

@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import SubmitFlowArgs
-from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.outages import FaultLog, OutageGuard, current_guard, is_outage
 from flowfabric.errors import Unavailable
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+lazy from flowfabric.engine.codecs import Codecs
 lazy from flowfabric.engine.layers import EntryPoint, Layer
 
 log = logging.getLogger("flowfabric.engine")

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import Final, Protocol
 
 from flowfabric import errors
-from flowfabric.codec.errors import Unencodable
+lazy from flowfabric.codec.errors import Unencodable
 
 ANSWERS: Final = (
     errors.InvalidInput,

@@ -19,17 +19,17 @@ from typing import Final
 
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.states import TerminalOutcome
-from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
 from flowfabric.core.commands import AddKindTalliesArgs, SaveTallyArgs
 from flowfabric.core.events import Family
 from flowfabric.core.filters import FAILURES
 from flowfabric.core.histograms import observe
 from flowfabric.core.policies import EXPECTED_ERROR
 from flowfabric.core.records import BudgetLedger, Execution, KindTally, TallyRow
-from flowfabric.core.rules.tallies import kind_tally_keys, sum_by_kind
 from flowfabric.engine.budget_tallies import BudgetTallies
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.observer import ExecutionObserver
+lazy from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
+lazy from flowfabric.core.rules.tallies import kind_tally_keys, sum_by_kind
 lazy from flowfabric.engine.cache import RecordCache
 lazy from flowfabric.engine.outages import FaultLog
 lazy from flowfabric.stores.base import Commit

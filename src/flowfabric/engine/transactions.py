@@ -32,6 +32,7 @@ from flowfabric.engine.commits import build_commit
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide
 from flowfabric.engine.deferred_locks import defer_requests
+from flowfabric.engine.implementations import register_all
 from flowfabric.engine.operations.keyed_flows import has_flow_key, submit_keyed_flow
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.overlap import with_overlaps
@@ -62,6 +63,7 @@ class InlineEngine:
     def __init__(
         self, store: Borrowed, namespace: str, codecs: Codecs | None = None, actor: str = ""
     ) -> None:
+        register_all()
         self.store = store
         self._codecs = codecs
         self._actor = actor

@@ -27,6 +27,7 @@ from flowfabric.task.process_pickling import SentError, dumps
 from flowfabric.task.process_setup import PoolCall, PoolProcess
 from flowfabric.util import platform
 from flowfabric.util.forks import default_signals_in_children
+from flowfabric.util.preloading import preload_modules
 
 POLL_S: Final = 0.2
 """How often to check that a pool process is still alive while it sends no messages.
@@ -46,6 +47,10 @@ TIMED: Final = 2
 MEASURED: Final = 4
 """The flags of a request: it is a loader, the process reports the call's start, and it measures the call."""
 _HEADER: Final = struct.Struct("!BQ")
+_OWN_PACKAGES: Final = tuple(
+    f"flowfabric.{name}" for name in ("codec", "frameworks", "observability", "task.process_", "util")
+)
+"""The code that a pool process runs. Its calls have no ``Task``, so it needs no engine."""
 
 
 def request_of(flags: int, function: bytes | memoryview, context: bytes | memoryview = b"") -> bytes:
@@ -114,6 +119,7 @@ def _load(loader: memoryview, preparations: list[Callable[[], None]]) -> SentErr
         ForkingPickler.loads(loader)()
     except BaseException as error:  # noqa: BLE001 - the worker reports the error
         return SentError.of(error)
+    preload_modules(_OWN_PACKAGES)
     return None
 
 

@@ -1,8 +1,8 @@
 """Splitting URLs, describing refused ones without their secrets, and recognising loopback addresses."""
 
-import ipaddress
 import re
 from urllib.parse import SplitResult, unquote_plus, urlsplit
+lazy import ipaddress
 
 
 def is_loopback(host: str) -> bool:

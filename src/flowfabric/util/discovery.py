@@ -1,5 +1,6 @@
 """Discovering the modules of a package, so that they do not have to be listed by hand."""
 
+from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
 
@@ -9,6 +10,7 @@ def submodule_names(package: str) -> list[str]:
     return sorted(module.name for module in iter_modules(import_module(package).__path__))
 
 
+@cache
 def import_submodules(package: str) -> None:
     """Import all modules of a package recursively, so that their import-time registrations run."""
     for name in submodule_names(package):

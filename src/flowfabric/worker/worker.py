@@ -50,6 +50,7 @@ from flowfabric.task.process_failures import LoadFailures
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
+from flowfabric.util.preloading import preload_modules
 from flowfabric.worker.claims import STUCK, ClaimState, EmptyQueues
 from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.earlier_workers import listed_in_session, warn_of_earlier_worker
@@ -62,7 +63,6 @@ from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.lifetime import IdleWatch, stop_at_time
 from flowfabric.worker.limits import Limits
 from flowfabric.worker.prefetch import Prefetch, Starter, prefetches_for
-from flowfabric.worker.preloading import preload_modules
 from flowfabric.worker.registration import Registration
 from flowfabric.worker.release import release_of, source_digest_of, with_revisions
 from flowfabric.worker.runs.residents import CacheLimits

@@ -10,8 +10,6 @@ import msgspec
 from flowfabric.cli.exits import OK, UsageError
 from flowfabric.cli.output import print_each, print_note, print_result, printable, shown_payload
 from flowfabric.cli.session import open_engine
-from flowfabric.client.runs import Run
-from flowfabric.client.updates import ExactUpdates, Update
 from flowfabric.contracts.events import (
     FROM_NOW,
     FROM_START,
@@ -31,7 +29,9 @@ from flowfabric.contracts.states import state_word
 from flowfabric.core.events import is_part_of_bulk
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
-from flowfabric.util.json_text import exact_builtins
+lazy from flowfabric.client.runs import Run
+lazy from flowfabric.client.updates import ExactUpdates, Update
+lazy from flowfabric.util.json_text import exact_builtins
 
 RETRY_DELAY_S: Final = 1.0
 """The delay before retrying an unreachable store or server."""

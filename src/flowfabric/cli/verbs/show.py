@@ -22,10 +22,7 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import execute, open_engine, pages
 from flowfabric.cli.values import decoded_json
 from flowfabric.cli.verbs.events import format_event, shown_details
-from flowfabric.cli.verbs.history import step_lines
 from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, is_handlers_entry, journal_rows
-from flowfabric.cli.verbs.lists import shown_try
-from flowfabric.cli.verbs.submissions import run_to_wire
 from flowfabric.cli.words import plain, plain_details, shown_failure
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.children import ListChildrenArgs
@@ -55,6 +52,9 @@ from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.instants import shown_time
 from flowfabric.core.payloads.celery_messages import shown_notes, task_call
+lazy from flowfabric.cli.verbs.history import step_lines
+lazy from flowfabric.cli.verbs.lists import shown_try
+lazy from flowfabric.cli.verbs.submissions import run_to_wire
 lazy from flowfabric.engine.interface import AnyEngine
 
 ATTEMPTS_SHOWN: Final = 20

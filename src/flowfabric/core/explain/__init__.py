@@ -12,20 +12,20 @@ from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.awaited_runs import awaited_ends
-from flowfabric.core.explain.blockers import explain_blocked
 from flowfabric.core.explain.budgets import with_awaited_budget
-from flowfabric.core.explain.commands import forced_cancel_command, worker_command
 from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
-from flowfabric.core.explain.positions import position_sentence
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
-from flowfabric.core.explain.workers import explain_active, explain_queued
-from flowfabric.core.journal.contract import drift_message, shown_call
 from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.records import Execution, JournalRecord, execution_of_ticket
-from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.state import first_blocker, is_paused, is_terminal, public_state
+lazy from flowfabric.core.explain.blockers import explain_blocked
+lazy from flowfabric.core.explain.commands import forced_cancel_command, worker_command
+lazy from flowfabric.core.explain.positions import position_sentence
+lazy from flowfabric.core.explain.workers import explain_active, explain_queued
+lazy from flowfabric.core.journal.contract import drift_message, shown_call
+lazy from flowfabric.core.rules.flows.graph import cancels
 
 
 def explain(facts: Facts) -> Explanation:

@@ -9,12 +9,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.explaining import Detail, WaitingReason
-from flowfabric.core.explain.commands import shell_command
 from flowfabric.core.explain.facts import Facts, Reason
 from flowfabric.core.instants import duration_words
 from flowfabric.core.records import Blocker, Budget, BudgetUsage
-from flowfabric.core.rules.budgets.manage import fits
-from flowfabric.core.rules.budgets.promises import unknown_amounts
+lazy from flowfabric.core.explain.commands import shell_command
+lazy from flowfabric.core.rules.budgets.manage import fits
+lazy from flowfabric.core.rules.budgets.promises import unknown_amounts
 
 RAISE_OR_RESET: Final = "Raise or reset the budget, or cancel the run."
 

@@ -8,12 +8,12 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.core import questions
 from flowfabric.core.conditions import Unmet, unmet_nodes
-from flowfabric.core.explain.commands import api_request
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, listing
-from flowfabric.core.question_texts import current_text
 from flowfabric.core.records import Blocker, Question, Suspension, Waitpoint, child_id
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.suspensions.resume import resume_condition
+lazy from flowfabric.core.explain.commands import api_request
+lazy from flowfabric.core.question_texts import current_text
 
 _AFTER_TIMEOUT: Final[dict[str, str]] = {
     TimeoutBehavior.FAIL: ", and the run then fails",

@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from flowfabric.core.journal.contract import shown_call
 from flowfabric.core.journal.roles import ORDER_PREFIX, shown_parts
+lazy from flowfabric.core.journal.contract import shown_call
 
 LEFT_STEPS_NAME: Final = f"{ORDER_PREFIX}{0:016x}"
 LEFT_STEPS_MAX: Final = 100

@@ -6,21 +6,21 @@ Only a JSON body is read, so nothing is ever unpickled. Any other is shown by th
 
 import base64
 import json
-import pprint
 import re
 import uuid
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
+lazy import pprint
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
-from flowfabric.util.redaction import MASK
 lazy from flowfabric.core.records import Execution
+lazy from flowfabric.util.redaction import MASK
 
 ID_TAG: Final = "celery_id"
 NOTE: Final = "celery"

@@ -26,18 +26,10 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.contracts.overlap import with_size_at_most
-from flowfabric.core.payloads.call_digests import (
-    call_digests,
-    declared_names,
-    named_digests,
-    submitted_digests,
-    with_reduced,
-)
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.declared_inputs import declared_binding, input_of, require_fitting_input
 from flowfabric.core.payloads.input_bindings import UNBOUND
 from flowfabric.core.payloads.key_templates import with_filled_templates
-from flowfabric.core.payloads.payload_schemas import max_items
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
     Key,
@@ -52,6 +44,14 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import log_action
+lazy from flowfabric.core.payloads.call_digests import (
+    call_digests,
+    declared_names,
+    named_digests,
+    submitted_digests,
+    with_reduced,
+)
+lazy from flowfabric.core.payloads.payload_schemas import max_items
 lazy from flowfabric.core.work import Work
 
 UNSERVED_MAX: Final = 8

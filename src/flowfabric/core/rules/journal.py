@@ -43,15 +43,15 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.call_reports import report_calls
-from flowfabric.core.rules.rollback.children import report_compensations
-from flowfabric.core.rules.shared.failing import note_ended_calls, note_failed_try, note_progress
-from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping
-from flowfabric.core.rules.shared.locks import note_use_of_state
-from flowfabric.core.rules.shared.lost_steps import note_entry
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
-from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
+lazy from flowfabric.core.rules.call_reports import report_calls
+lazy from flowfabric.core.rules.rollback.children import report_compensations
+lazy from flowfabric.core.rules.shared.failing import note_ended_calls, note_failed_try, note_progress
+lazy from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping
+lazy from flowfabric.core.rules.shared.locks import note_use_of_state
+lazy from flowfabric.core.rules.shared.lost_steps import note_entry
+lazy from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
 lazy from flowfabric.core.work import Work
 
 TIMED_OUT: Final = "timed_out"

@@ -24,9 +24,9 @@ from flowfabric.contracts.states import BlockingReason, LaneState, LifecyclePhas
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, Execution, Key, Lane, key_for, lane_identity
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
+lazy from flowfabric.core.rules.shared.operator_log import log_action
+lazy from flowfabric.core.rules.shared.transitions import add_blocker
 lazy from flowfabric.core.work import Work
 
 GIVES_NO_WORK: Final = frozenset({LaneState.PAUSED, LaneState.DISABLED})

@@ -12,10 +12,10 @@ from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.journal import journal_once
-from flowfabric.core.rules.shared.fencing import fenced
-from flowfabric.core.rules.shared.replies import note_view
-from flowfabric.core.rules.streams import position_among_frames
 from flowfabric.core.work import Work
+lazy from flowfabric.core.rules.shared.fencing import fenced
+lazy from flowfabric.core.rules.shared.replies import note_view
+lazy from flowfabric.core.rules.streams import position_among_frames
 
 
 def _notes_key(args: WriteNotesArgs | ReadNotesArgs | ReadNoteArgs) -> tuple[Key, ...]:

@@ -23,34 +23,34 @@ from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.payloads.celery_messages import is_celery_run
 from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.attributes import attach_tags
 from flowfabric.core.rules.budgets.costs import change_limits
-from flowfabric.core.rules.corrections import (
+from flowfabric.core.rules.rollback.compensations import has_compensating_children
+from flowfabric.core.rules.suspensions.waitpoints import reopen_published
+from flowfabric.core.state import is_terminal, public_state
+from flowfabric.core.vocabulary import BlockerKind, LockPhase
+from flowfabric.core.work import Work
+lazy from flowfabric.core.rules.attributes import attach_tags
+lazy from flowfabric.core.rules.corrections import (
     apply_submission,
     corrected_submission,
     is_new_input,
     refuse_journal,
 )
-from flowfabric.core.rules.flows.joins import reopen_join
-from flowfabric.core.rules.originals import refuse_replay_without_original
-from flowfabric.core.rules.rollback.compensations import has_compensating_children
-from flowfabric.core.rules.schedules.replays import queue_in_schedule
-from flowfabric.core.rules.shared.locks import (
+lazy from flowfabric.core.rules.flows.joins import reopen_join
+lazy from flowfabric.core.rules.originals import refuse_replay_without_original
+lazy from flowfabric.core.rules.schedules.replays import queue_in_schedule
+lazy from flowfabric.core.rules.shared.locks import (
     refuse_lock_of_ancestor,
     refuse_second_state_change,
     relied_revision,
 )
-from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
-from flowfabric.core.rules.shared.transitions import (
+lazy from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
+lazy from flowfabric.core.rules.shared.transitions import (
     mark_transition,
     remove_blocker,
     reopen_execution,
     resume_children,
 )
-from flowfabric.core.rules.suspensions.waitpoints import reopen_published
-from flowfabric.core.state import is_terminal, public_state
-from flowfabric.core.vocabulary import BlockerKind, LockPhase
-from flowfabric.core.work import Work
 
 
 @rule(ReplayExecutionArgs, idempotent=False)

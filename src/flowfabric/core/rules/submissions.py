@@ -39,7 +39,6 @@ from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
 from flowfabric.core.merges import CLOSED, key_window_ms
 from flowfabric.core.origins import compared_input, key_seed_of
-from flowfabric.core.payloads.call_digests import DIGEST_BYTES, have_same_defaults, is_same_call
 from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
@@ -56,18 +55,19 @@ from flowfabric.core.records import (
     lock_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.admission import require_budgets_and_quota
-from flowfabric.core.rules.declarations import (
+from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
+from flowfabric.core.state import is_terminal, public_state
+lazy from flowfabric.core.payloads.call_digests import DIGEST_BYTES, have_same_defaults, is_same_call
+lazy from flowfabric.core.rules.admission import require_budgets_and_quota
+lazy from flowfabric.core.rules.declarations import (
     call_digests_of,
     declarations_key,
     with_declaration,
     without_input_check,
 )
-from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
-from flowfabric.core.rules.shared.debounce import debounced_id_of, queue_submissions
-from flowfabric.core.rules.shared.locks import lock_blocker
-from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
-from flowfabric.core.state import is_terminal, public_state
+lazy from flowfabric.core.rules.shared.debounce import debounced_id_of, queue_submissions
+lazy from flowfabric.core.rules.shared.locks import lock_blocker
+lazy from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
 lazy from flowfabric.core.work import Work
 
 KEY_RESERVATION_GRACE_MS: Final = 30_000

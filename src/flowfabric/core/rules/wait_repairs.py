@@ -49,19 +49,19 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.branches import child_group, ended_executions, has_headroom, wake
-from flowfabric.core.rules.budgets.manage import applies_to, denies, fits
-from flowfabric.core.rules.flows.graph import edges_of, flow_of
-from flowfabric.core.rules.flows.joins import PENDING
-from flowfabric.core.rules.quotas.manage import has_room
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST, has_compensating_children
-from flowfabric.core.rules.shared.replies import decided_values
 from flowfabric.core.rules.shared.shares import read_total
-from flowfabric.core.rules.shared.transitions import CHANGED
 from flowfabric.core.state import is_terminal
 from flowfabric.core.topics import NOTES
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
 from flowfabric.core.work import Work
+lazy from flowfabric.core.rules.branches import child_group, ended_executions, has_headroom, wake
+lazy from flowfabric.core.rules.budgets.manage import applies_to, denies, fits
+lazy from flowfabric.core.rules.flows.graph import edges_of, flow_of
+lazy from flowfabric.core.rules.flows.joins import PENDING
+lazy from flowfabric.core.rules.quotas.manage import has_room
+lazy from flowfabric.core.rules.shared.replies import decided_values
+lazy from flowfabric.core.rules.shared.transitions import CHANGED
 
 PASS_INTERVAL_MS: Final = 300_000
 """The time between the end of one pass over the waiting executions and the start of the next."""

@@ -26,16 +26,16 @@ from flowfabric.core.records import (
     key_for,
     share_keys,
 )
-from flowfabric.core.rules.budgets.manage import applies_to, shown_times
 from flowfabric.core.rules.shared.shares import with_shares
 from flowfabric.core.waiting_causes import awaited_budget
 from flowfabric.core.work import Envelope
-from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes
 from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.shares import add_shares
 from flowfabric.stores.scan import rows_of
+lazy from flowfabric.core.rules.budgets.manage import applies_to, shown_times
 lazy from flowfabric.engine.context import Context
+lazy from flowfabric.engine.operations.limit_waiters import budget_waiter_scopes
 
 PAGE: Final = 500
 WAITING_COUNTED: Final = 1_000

@@ -36,7 +36,6 @@ from flowfabric.core.records import (
     kind_identity,
     lane_identity,
 )
-from flowfabric.core.rules.flows.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
@@ -45,13 +44,14 @@ from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.budgets import load_awaited_budget
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
-from flowfabric.engine.operations.locks import find_deadlock
 from flowfabric.engine.operations.positions import competing_queues, position_of
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.slots import WORKERS_MAX, live_workers, with_slots
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.engine.shares import add_shares
+lazy from flowfabric.core.rules.flows.joins import IMPOSSIBLE, PENDING
 lazy from flowfabric.engine.context import Context
+lazy from flowfabric.engine.operations.locks import find_deadlock
 
 CHAIN_MAX: Final = 20
 """The maximum length of the chain of skipped executions that is followed to find the original failure."""

@@ -34,7 +34,6 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import CancelFlowMemberArgs
 from flowfabric.core.filters import FAILURES
-from flowfabric.core.flow_failures import unmet_upstreams
 from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, index_scope
 from flowfabric.core.records import Flow, FlowMember, FlowNode, FlowProgress, flow_identity, key_for
 from flowfabric.core.rules.flows.graph import (
@@ -60,6 +59,7 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.stores.base import split_tag
+lazy from flowfabric.core.flow_failures import unmet_upstreams
 lazy from flowfabric.engine.context import Context
 
 MEMBERS_PER_BATCH: Final = 256

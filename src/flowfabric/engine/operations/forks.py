@@ -14,7 +14,6 @@ from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.journal import roles
-from flowfabric.core.journal.order import Flag, decode_splice
 from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.forks import refuse_undone
@@ -23,6 +22,7 @@ from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.lists import index_pages, require_execution
 from flowfabric.engine.operations.registry import operation
 from flowfabric.stores.base import split_tag
+lazy from flowfabric.core.journal.order import Flag, decode_splice
 lazy from flowfabric.engine.context import Context
 
 ENTRIES_PER_COMMIT: Final = 256

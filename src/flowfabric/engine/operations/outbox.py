@@ -33,8 +33,6 @@ from flowfabric.core.indexes import (
     lock_changes,
 )
 from flowfabric.core.records import Execution, Key, Lock, LockRelease, Message, key_for
-from flowfabric.core.rules.shared.failure_hooks import FAILED
-from flowfabric.core.rules.shared.transitions import CHANGED
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.engine.claims.tenants import Rounds
 from flowfabric.engine.operations.unblock import release_blocked_work
@@ -42,6 +40,8 @@ from flowfabric.engine.operations.waiters import wake_waiters
 from flowfabric.engine.outages import is_locked
 from flowfabric.engine.sizes import BATCH_MAX
 from flowfabric.stores.base import Commit, Store
+lazy from flowfabric.core.rules.shared.failure_hooks import FAILED
+lazy from flowfabric.core.rules.shared.transitions import CHANGED
 
 ACTOR: Final = "engine"
 ROUNDS_MAX: Final = 8

@@ -1,7 +1,6 @@
 """Finding the waiters of a budget that could not start if they were woken, and so must keep no room."""
 
 from flowfabric.core.explain.facts import Facts
-from flowfabric.core.explain.workers import capable_workers
 from flowfabric.core.indexes import WORKERS, eligible_scope
 from flowfabric.core.records import Budget, Execution, Lane, budget_identity, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
@@ -9,6 +8,7 @@ from flowfabric.core.state import is_paused
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.slots import WORKERS_MAX, lane_workers
 from flowfabric.stores.base import Store
+lazy from flowfabric.core.explain.workers import capable_workers
 
 
 class ParkedWaiters:

@@ -8,7 +8,6 @@ from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, Questi
 from flowfabric.core.filters import text_prefix
 from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, WAITPOINTS, index_scope, question_order
 from flowfabric.core.projection import project
-from flowfabric.core.question_texts import current_text
 from flowfabric.core.questions import (
     is_overdue,
     may_answer,
@@ -29,6 +28,7 @@ from flowfabric.engine.operations.lists import (
     namespaces_in,
 )
 from flowfabric.engine.operations.registry import operation
+lazy from flowfabric.core.question_texts import current_text
 lazy from flowfabric.core.work import Envelope
 lazy from flowfabric.engine.context import Context
 

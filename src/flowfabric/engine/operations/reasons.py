@@ -14,7 +14,6 @@ from flowfabric.contracts.counts import FailureReason, ListFailureReasonsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.core import filters, indexes
 from flowfabric.core.awaited_runs import with_first_cause
-from flowfabric.core.error_patterns import CHARS_COMPARED, coarse_pattern_of, common_text, pattern_of
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.outlines import FIELDS_OF_CONDITION, Outline
 from flowfabric.core.state import is_paused, public_state
@@ -23,8 +22,9 @@ from flowfabric.engine.operations.counts import COUNT_MAX
 from flowfabric.engine.operations.lists import EXAMINED_PER_CALL, Row, load_outlines, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import FAILED_STATES, Search
-from flowfabric.util.redaction import mask
+lazy from flowfabric.core.error_patterns import CHARS_COMPARED, coarse_pattern_of, common_text, pattern_of
 lazy from flowfabric.engine.context import Context
+lazy from flowfabric.util.redaction import mask
 
 REASONS_MAX: Final = 100
 """The maximum number of distinct failure reasons that are read from the index of reasons.

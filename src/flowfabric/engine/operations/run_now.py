@@ -13,7 +13,6 @@ from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.commands import EndDelaysArgs
 from flowfabric.core.indexes import JOURNAL, index_scope
-from flowfabric.core.journal.order import cancellations
 from flowfabric.core.journal.roles import (
     SUFFIXES,
     JournalKey,
@@ -28,6 +27,7 @@ from flowfabric.core.vocabulary import Continuation
 from flowfabric.engine.operations.journal import PAGE_ENTRIES, name_and_ordinal
 from flowfabric.engine.operations.lists import index_pages, load_all, members
 from flowfabric.engine.operations.registry import decide_one, operation
+lazy from flowfabric.core.journal.order import cancellations
 lazy from flowfabric.core.work import Envelope
 lazy from flowfabric.engine.context import Context
 

@@ -29,7 +29,6 @@ from flowfabric.core import filters, indexes
 from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.outlines import Outline, fields_of, required_bytes
-from flowfabric.core.previews import input_preview
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
@@ -57,6 +56,7 @@ from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.reindex import Coverage, coverage_of
 from flowfabric.engine.operations.text_search import SEARCHED_FIELDS, search_text
 from flowfabric.errors import InvalidInput
+lazy from flowfabric.core.previews import input_preview
 lazy from flowfabric.engine.context import Context
 
 type Read = Callable[[Row | None, int], Awaitable[list[Row]]]

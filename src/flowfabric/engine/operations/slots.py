@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
-from flowfabric.core.explain.workers import capable_workers
 from flowfabric.core.indexes import ELIGIBLE, WORKER_LANES, WORKER_LEASES, index_scope
 from flowfabric.core.records import Execution, WorkerRegistration
 from flowfabric.engine.operations.lists import load_all, load_outlines, members
 from flowfabric.stores.base import Store
+lazy from flowfabric.core.explain.workers import capable_workers
 lazy from flowfabric.engine.context import Context
 
 WORKERS_MAX: Final = 200

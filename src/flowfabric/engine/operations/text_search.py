@@ -15,13 +15,13 @@ from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.core.outlines import Outline
 from flowfabric.core.payloads.coded_payloads import coded_header
-from flowfabric.core.payloads.payload_text import WantedText
 from flowfabric.core.records import ExecutionResult, Payload, key_for
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.engine.value_masks import ValueMasks
 from flowfabric.stores.base import Store
+lazy from flowfabric.core.payloads.payload_text import WantedText
 lazy from flowfabric.engine.context import Context
+lazy from flowfabric.engine.value_masks import ValueMasks
 
 BYTES_PER_CALL: Final = 4 * 1_024 * 1_024
 """The size of stored values after which a call reads no further execution."""

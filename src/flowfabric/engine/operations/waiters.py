@@ -12,10 +12,10 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.indexes import WAITERS, index_scope
 from flowfabric.core.records import Execution
-from flowfabric.core.rules.branches import NotFlagged
 from flowfabric.core.topics import value_subject
 from flowfabric.engine.operations.lists import index_pages, load_one, members
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
+lazy from flowfabric.core.rules.branches import NotFlagged
 lazy from flowfabric.core.work import Envelope
 lazy from flowfabric.engine.context import Context, OutboxContext
 

@@ -13,7 +13,6 @@ from flowfabric.contracts.explaining import ExplainLanesArgs, WaitingCause, Wait
 from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.core import indexes
 from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
-from flowfabric.core.explain.workers import capable_workers
 from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.records import Execution, Lane
 from flowfabric.core.rules.lanes import under_lane
@@ -34,6 +33,7 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.slots import WORKERS_MAX, live_workers, read_loads
+lazy from flowfabric.core.explain.workers import capable_workers
 lazy from flowfabric.engine.context import Context
 
 QUEUES_MAX: Final = 1_000

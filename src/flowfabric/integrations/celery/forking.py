@@ -16,9 +16,9 @@ from flowfabric.stores.urls import has_open_file, is_server, store_for
 from flowfabric.task.process_main import serve_forked
 from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children
+from flowfabric.util.preloading import preload_modules
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
-from flowfabric.worker.preloading import preload_modules
 from flowfabric.worker.release import loaded_files
 
 log = logging.getLogger("flowfabric.worker")

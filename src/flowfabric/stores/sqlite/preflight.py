@@ -9,7 +9,6 @@ from flowfabric import errors
 from flowfabric.stores.base import Durability
 from flowfabric.stores.formats import needs_migration
 from flowfabric.stores.sqlite import filesystem
-from flowfabric.stores.sqlite.copy import pass_fence
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Connection, Driver, default_driver, is_safe_to_share
 from flowfabric.stores.sqlite.identity import FileIdentity, log_bytes, require_own_log
 from flowfabric.stores.sqlite.lock import FileLock
@@ -25,6 +24,7 @@ from flowfabric.stores.sqlite.schema import (
 )
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+lazy from flowfabric.stores.sqlite.copy import pass_fence
 
 LEVELS: Final = ("D0", "D1", "D2", "D3")
 LEVEL_OF_SYNCHRONOUS: Final = {0: "D0", 1: "D1", 2: "D2", 3: "D2"}

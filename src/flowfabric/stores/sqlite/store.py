@@ -34,12 +34,12 @@ from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.formats import needs_migration
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, Notices, notice_of
-from flowfabric.stores.sqlite import queues, records
-from flowfabric.stores.sqlite.copy import FileFences
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Connection, Driver, default_driver
 from flowfabric.stores.sqlite.preflight import OpenFile, Settings, migrate, pending
 from flowfabric.stores.sqlite.schema import FORMATS, MIGRATIONS
 from flowfabric.stores.tables import writes_of
+lazy from flowfabric.stores.sqlite import queues, records
+lazy from flowfabric.stores.sqlite.copy import FileFences
 lazy from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
 
 WAL_PAGES_MAX: Final = 4_000

@@ -12,19 +12,19 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.core.journal.roles import JournalKey, Role
-from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
-from flowfabric.task.calls.changed_arguments import captured_digest, note_change, repeat_change
-from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
-from flowfabric.task.calls.stopped_steps import as_cleanup
-from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
-from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
-from flowfabric.task.journal.step_values import return_type
-from flowfabric.task.leases.lease import Phase
-from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
-from flowfabric.task.runtime import Runtime
-from flowfabric.task.step_definitions import bind, definition_of, unwrapped
+lazy from flowfabric.reruns.interrupts import LeaseLostInterrupt
+lazy from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
+lazy from flowfabric.task.calls.changed_arguments import captured_digest, note_change, repeat_change
+lazy from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
+lazy from flowfabric.task.calls.stopped_steps import as_cleanup
+lazy from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
+lazy from flowfabric.task.journal.journal import JournalCall, waits_label
+lazy from flowfabric.task.journal.step_values import return_type
+lazy from flowfabric.task.leases.lease import Phase
+lazy from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
+lazy from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.step_definitions import bind, definition_of, unwrapped
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 

@@ -8,9 +8,9 @@ from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.core.journal.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
-from flowfabric.task.journal.signals import PublishedWaitpoint
-from flowfabric.task.matching.fingerprints import digest_of
-from flowfabric.task.runtime import Runtime
+lazy from flowfabric.task.journal.signals import PublishedWaitpoint
+lazy from flowfabric.task.matching.fingerprints import digest_of
+lazy from flowfabric.task.runtime import Runtime
 
 DEFAULT_EXPIRY: Final = timedelta(days=1)
 """The default of ``expires_in``, recognised by its identity. Unlike a given value, it does not end a wait."""

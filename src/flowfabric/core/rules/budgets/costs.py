@@ -23,10 +23,6 @@ from flowfabric.contracts.spending import (
 from flowfabric.core.digests import content_digest
 from flowfabric.core.records import Execution, ExecutionCost, Key, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.budgets.manage import require_dimensions
-from flowfabric.core.rules.budgets.usage import APPLIED, Deltas, added, without_zeros
-from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
-from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.shares import (
     count_in_share,
     gather,
@@ -35,6 +31,10 @@ from flowfabric.core.rules.shared.shares import (
     should_split,
     split,
 )
+lazy from flowfabric.core.rules.budgets.manage import require_dimensions
+lazy from flowfabric.core.rules.budgets.usage import APPLIED, Deltas, added, without_zeros
+lazy from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
+lazy from flowfabric.core.rules.shared.idempotency import recall, remember
 lazy from flowfabric.core.work import Work
 
 STEPS_MAX: Final = 200

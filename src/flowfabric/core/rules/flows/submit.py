@@ -20,7 +20,6 @@ from flowfabric.contracts.flows import (
 from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.commands import CheckFlowArgs
-from flowfabric.core.payloads.call_digests import have_same_defaults
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import without_marks, without_value_labels
 from flowfabric.core.policies import resolve_names
@@ -57,6 +56,7 @@ from flowfabric.core.rules.flows.members import add_member, create_flow, require
 from flowfabric.core.rules.shared.debounce import queue_submissions
 from flowfabric.core.rules.submissions import as_given, create_execution, request_digest, with_naming_reversed
 from flowfabric.core.work import Work
+lazy from flowfabric.core.payloads.call_digests import have_same_defaults
 
 INLINE_SIZE_MAX: Final = 128
 """The maximum number of members plus edges in a graph that is stored inside its flow record.

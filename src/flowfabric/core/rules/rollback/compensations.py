@@ -32,9 +32,11 @@ from flowfabric.core.filters import failure_step_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.shared.failing import clear_failing
-from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, is_stopping
-from flowfabric.core.rules.shared.transitions import (
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import BlockerKind, Continuation
+lazy from flowfabric.core.rules.shared.failing import clear_failing
+lazy from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, is_stopping
+lazy from flowfabric.core.rules.shared.transitions import (
     cancel_children,
     clear_wake_conditions,
     close_waitpoints,
@@ -47,8 +49,6 @@ from flowfabric.core.rules.shared.transitions import (
     remove_blocker,
     reset_lost_leases,
 )
-from flowfabric.core.state import is_eligible
-from flowfabric.core.vocabulary import BlockerKind, Continuation
 lazy from flowfabric.core.work import Work
 
 COMPLETED: Final = "completed"

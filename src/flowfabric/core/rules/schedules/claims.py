@@ -5,7 +5,6 @@ A returning worker may claim the run seconds before any process ticks its schedu
 
 from flowfabric import errors
 from flowfabric.contracts.schedules import CatchUp
-from flowfabric.core.cron import scheduled_time, time_after
 from flowfabric.core.records import Execution, Schedule, schedule_identity
 from flowfabric.core.records.schedules import UnattendedTime
 from flowfabric.core.rules.schedules.attendance import first_worker_at
@@ -13,6 +12,7 @@ from flowfabric.core.rules.schedules.due_times import LATE_MS, drop, is_overdue,
 from flowfabric.core.rules.schedules.templates import template_of
 from flowfabric.core.rules.schedules.ticks import is_regular_run
 from flowfabric.core.state import is_eligible, is_terminal
+lazy from flowfabric.core.cron import scheduled_time, time_after
 lazy from flowfabric.core.work import Work
 
 

@@ -6,9 +6,9 @@ schedules that are ahead.
 
 from msgspec.structs import replace
 
-from flowfabric.core.cron import time_after
 from flowfabric.core.records import Schedule
 from flowfabric.core.rules.schedules.due_times import LATE_MS, withdraw
+lazy from flowfabric.core.cron import time_after
 lazy from flowfabric.core.work import Work
 
 

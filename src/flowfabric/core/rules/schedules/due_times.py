@@ -17,7 +17,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.schedules import CatchUp, Overlap
-from flowfabric.core.cron import scheduled_time, time_after, times_between
 from flowfabric.core.records import Execution, Schedule
 from flowfabric.core.records.schedules import UnattendedTime
 from flowfabric.core.rules.declarations import declarations_in_force
@@ -29,6 +28,7 @@ from flowfabric.core.rules.schedules.served import is_served, unmark_served
 from flowfabric.core.rules.schedules.templates import template_of
 from flowfabric.core.rules.shared.scheduled_runs import still_running
 from flowfabric.core.state import is_terminal
+lazy from flowfabric.core.cron import scheduled_time, time_after, times_between
 lazy from flowfabric.core.work import Work
 
 LATE_MS: Final = 60_000

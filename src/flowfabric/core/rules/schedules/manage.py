@@ -21,7 +21,6 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
-from flowfabric.core.cron import time_after, times_after, zone_warning
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     Execution,
@@ -44,6 +43,7 @@ from flowfabric.core.rules.schedules.ticks import (
 )
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.scheduled_runs import still_running, tick_when_stopped
+lazy from flowfabric.core.cron import time_after, times_after, zone_warning
 lazy from flowfabric.core.work import Work
 
 UPCOMING: Final = 5

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from flowfabric.contracts.schedules import SCHEDULE_TAG, ScheduleOmission
-from flowfabric.core.cron import time_after
 from flowfabric.core.events import Event, Family
+lazy from flowfabric.core.cron import time_after
 lazy from flowfabric.core.records import Schedule
 lazy from flowfabric.core.work import Work
 

@@ -9,9 +9,9 @@ from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.core.cron import has_run, time_after, times_not_run, with_run, without_run
 from flowfabric.core.records import Schedule
 from flowfabric.core.records.schedules import ServedTimes
+lazy from flowfabric.core.cron import has_run, time_after, times_not_run, with_run, without_run
 
 TIMINGS_MAX: Final = 16
 """The number of timings whose ranges are kept apart. Older ones are merged into one range."""

@@ -19,7 +19,6 @@ from flowfabric.contracts.schedules import (
     ScheduleTiming,
     ScheduleUpdated,
 )
-from flowfabric.core.cron import time_after
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.input_bindings import UNBOUND
 from flowfabric.core.payloads.payload_marks import without_marks, without_value_labels
@@ -44,6 +43,7 @@ from flowfabric.core.rules.schedules.ticks import (
 )
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.operator_log import creation_denied
+lazy from flowfabric.core.cron import time_after
 lazy from flowfabric.core.work import Work
 
 SETTINGS: Final = ("when", "overlap", "catch_up", "jitter_ms")

@@ -25,7 +25,6 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.contracts.tenants import count_tags
 from flowfabric.core.commands import TickScheduleArgs
-from flowfabric.core.cron import local_time, times_between
 from flowfabric.core.origins import scheduled_origin
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.records import (
@@ -66,6 +65,7 @@ from flowfabric.core.rules.shared.scheduled_runs import (
 from flowfabric.core.rules.shared.transitions import start_next_replay, unblock_replay
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_terminal
+lazy from flowfabric.core.cron import local_time, times_between
 lazy from flowfabric.core.work import Work
 
 RUNS_PER_TICK: Final = 100

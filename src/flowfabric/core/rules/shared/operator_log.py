@@ -17,8 +17,8 @@ from flowfabric.core.commands import ActLogged, LogActArgs
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, Flow
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.util.redaction import mask
 lazy from flowfabric.core.work import Work
+lazy from flowfabric.util.redaction import mask
 
 
 def log_action(

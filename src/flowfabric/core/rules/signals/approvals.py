@@ -22,7 +22,6 @@ from flowfabric.contracts.signals import LINK_SOURCE, SignalEffect
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.journal.roles import Role
 from flowfabric.core.payloads.payload_marks import without_marks
-from flowfabric.core.payloads.payload_schemas import misspelt_field, payload_misfit
 from flowfabric.core.questions import (
     is_approval,
     is_decided,
@@ -57,6 +56,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
     valid_token,
 )
 from flowfabric.util.json_text import exact_text, parse_exact
+lazy from flowfabric.core.payloads.payload_schemas import misspelt_field, payload_misfit
 lazy from flowfabric.core.work import Work
 
 

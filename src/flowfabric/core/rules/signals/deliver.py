@@ -44,7 +44,6 @@ from flowfabric.core.events import Family
 from flowfabric.core.indexes import WAITPOINTS
 from flowfabric.core.journal.journal_pointer import first_wait_id
 from flowfabric.core.payloads.payload_marks import without_marks
-from flowfabric.core.payloads.payload_schemas import payload_misfit
 from flowfabric.core.questions import is_approval, is_for_anybody
 from flowfabric.core.records import (
     KEYRING_ID,
@@ -105,6 +104,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.tokens import check_token, is_personal, token_of
+lazy from flowfabric.core.payloads.payload_schemas import payload_misfit
 lazy from flowfabric.core.work import Work
 
 APPROVAL_CATEGORY: Final = "approval"

@@ -9,11 +9,11 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.replies import REQUEST_CATEGORY, ReplyState, ReplyView
 from flowfabric.core.events import Family
-from flowfabric.core.payloads.payload_schemas import payload_misfit
 from flowfabric.core.records import BufferedSignal, Dedup, Execution, Signal, Waitpoint
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.rules.shared.replies import answer_request
 from flowfabric.core.rules.shared.transitions import publish
+lazy from flowfabric.core.payloads.payload_schemas import payload_misfit
 lazy from flowfabric.core.work import Work
 
 

@@ -33,9 +33,14 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.journal import journal_wait
 from flowfabric.core.rules.shared.mailbox import arrival_of, buffered_signal, move_to_mailbox
-from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.shared.transitions import close_waitpoints, make_runnable, publish, time_blocker
 from flowfabric.core.state import public_state
+lazy from flowfabric.core.rules.shared.operator_log import log_action
+lazy from flowfabric.core.rules.shared.transitions import (
+    close_waitpoints,
+    make_runnable,
+    publish,
+    time_blocker,
+)
 lazy from flowfabric.core.work import Work
 
 RESUMED: Final = "resumed"

@@ -50,12 +50,12 @@ from flowfabric.core.records import (
 from flowfabric.core.records.suspensions import Lifetime
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.journal import journal_waitpoint, journalled_waitpoint
-from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.mailbox_pages import signals_in
-from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.shared.transitions import close_waitpoints
 from flowfabric.core.tokens import find_key, sign_waitpoint, token_of, verifies
+lazy from flowfabric.core.rules.shared.fencing import fenced
+lazy from flowfabric.core.rules.shared.operator_log import log_action
+lazy from flowfabric.core.rules.shared.transitions import close_waitpoints
 lazy from flowfabric.core.work import Work
 
 OPEN_WAITPOINTS_MAX: Final = 256

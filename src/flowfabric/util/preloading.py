@@ -1,4 +1,4 @@
-"""Loading FlowFabric's lazily imported modules when a worker starts.
+"""Loading FlowFabric's lazily imported modules when a worker or a process of its pool starts.
 
 A deployment may replace the package's files under a running worker. A module that the worker imported only
 afterwards would belong to another version than the rest.
@@ -24,10 +24,14 @@ OPTIONAL: Final = {
 """The packages that need a further library, each with the module whose presence shows that it is in use."""
 
 
-def preload_modules() -> None:
-    """Import each module of FlowFabric that a loaded one imports lazily, except unused optional packages."""
+def preload_modules(packages: tuple[str, ...] = ("flowfabric.",)) -> None:
+    """Import each module of FlowFabric that a loaded one imports lazily, except unused optional packages.
+
+    Args:
+        packages: the prefixes of the modules that this process may use.
+    """
     seen: set[str] = set()
-    while names := {name for name in sys.lazy_modules.copy() if name.startswith("flowfabric.")} - seen:
+    while names := {name for name in sys.lazy_modules.copy() if name.startswith(packages)} - seen:
         seen |= names
         unused = tuple(f"{package}." for package, sign in OPTIONAL.items() if sign not in sys.modules)
         for name in sorted(names):
