@@ -39,7 +39,6 @@ def test_an_unrelated_test_loads_only_the_plugin(pytestconfig):
         "flowfabric.testing.plugin",
         "flowfabric.testing.warning_summary",
         "flowfabric.util",
-        "flowfabric.util.lazy",
         "flowfabric.util.spelling",
         "flowfabric.util.user_warnings",
         "flowfabric.util.warning_codes",
@@ -63,12 +62,12 @@ def test_every_public_name_resolves():
 """
 
 
-def run_pytest(pytester, tests):
+def run_pytest(pytester, tests, *more):
     installed = {entry.name for entry in entry_points(group="pytest11")}
     pytester.makepyfile(tests)
     options = [] if "flowfabric" in installed else ["-p", "flowfabric.testing.plugin"]
     options += ["-p", "no:cacheprovider", "-p", "no:schemathesis", "-p", "no:randomly"]
-    return pytester.runpytest_subprocess(*options)
+    return pytester.runpytest_subprocess(*more, *options)
 
 
 @pytest.mark.slow
@@ -79,3 +78,10 @@ def test_the_fixtures_give_a_simulation_on_the_chosen_store(pytester):
 @pytest.mark.slow
 def test_the_plugin_imports_nothing_heavy_until_a_fixture_is_used(pytester):
     run_pytest(pytester, LOADING).assert_outcomes(passed=3)
+
+
+@pytest.mark.slow
+def test_pytest_works_without_pytest_asyncio(pytester):
+    pytester.makepyfile(hiding="import sys; sys.modules['pytest_asyncio'] = None")
+    result = run_pytest(pytester, "def test_nothing(): pass", "-p", "hiding", "-p", "no:asyncio")
+    result.assert_outcomes(passed=1)
