@@ -177,7 +177,10 @@ class FlowFabric(HandlerRegistry):
         self._loop.start(scanners=scanners)
 
     def migrate(self, *, force: bool = False) -> tuple[str, ...]:
-        """Migrate the store to this version's format; see ``flowfabric.FlowFabric.migrate``."""
+        """Migrate the store to this version's format, and return the descriptions of the applied migrations.
+
+        See ``flowfabric.FlowFabric.migrate``.
+        """
         self._portal.require_outside()
         loop = self._portal.open()  # A call through the portal could start the app.
         try:

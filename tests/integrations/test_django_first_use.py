@@ -88,7 +88,7 @@ USES = {
 
 def test_every_method_is_listed():
     public = {name for name in vars(sync.FlowFabric) if not name.startswith("_")}
-    assert public - set(USES) == {"on_start", "run_worker", "start", "stop"}
+    assert public - set(USES) == {"migrate", "on_start", "run_worker", "start", "stop"}
 
 
 @pytest.mark.parametrize("name", USES)

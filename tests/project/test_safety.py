@@ -99,7 +99,11 @@ def test_only_the_process_pool_has_pipes_that_pickle() -> None:
     ]
     for name in ("task/processes", "task/process_main", "task/process_pickling", "util/platform/template"):
         users.remove(ROOT / "src" / "flowfabric" / f"{name}.py")
-    lines = [line.strip() for path in users for line in path.read_text(encoding="utf-8").splitlines()]
+    lines = [
+        line.strip().removeprefix("lazy ")
+        for path in users
+        for line in path.read_text(encoding="utf-8").splitlines()
+    ]
     assert {line for line in lines if "multiprocessing" in line and not line.startswith("#")} == {
         "from multiprocessing import active_children, parent_process",
         "from multiprocessing import popen_spawn_win32",
@@ -137,6 +141,7 @@ OUR_NAMES = {
     "_WAITS_FOR_STANDBY",
     "_change_with_hints(schema)",
     "begin",
+    "word",
     "bound",
     "column",
     "columns",

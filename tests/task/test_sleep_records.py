@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import Task, errors
-from flowfabric.contracts import DelayExecutionArgs, ReadJournalArgs
+from flowfabric.contracts import ReadJournalArgs
 from flowfabric.core.journal.roles import Role
 from flowfabric.testing import simulate
 from tests.support.simulations import everywhere, on
@@ -82,15 +82,15 @@ async def test_a_sleep_with_an_invalid_name_fails_in_the_handler_and_releases_no
     assert await (await ff.submit(napping)).result() == 1
 
 
-async def test_a_journal_of_an_older_format_records_a_sleep_as_its_server_expects(ff, monkeypatch):
+async def test_a_journal_of_an_older_format_records_a_sleep_too(ff, monkeypatch):
     monkeypatch.setattr("flowfabric.worker.worker.ALL_FORMATS", frozenset({1, 2, 3}))
-    commands = []
 
-    @ff.handler
+    @ff.handler(resident=False)
     async def napping(task: Task) -> None:
+        await alone(task)
         await alone(task)
 
     async with simulate(ff) as sim:
-        sim._activity.on_worker_command = lambda command, _: commands.append(command)
+        start = sim.now
         await (await ff.submit(napping)).result()
-    assert {command.sleep for command in commands if isinstance(command, DelayExecutionArgs)} == {None}
+        assert (sim.now - start).total_seconds() == 1_200
