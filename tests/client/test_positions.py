@@ -9,7 +9,7 @@ from flowfabric.contracts.blocking import PauseExecutionArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.engine.operations import positions
-from tests.support.simulations import everywhere, steady_dump
+from tests.support.simulations import dealt, steady_dump
 
 DAY = 86_400
 
@@ -77,8 +77,7 @@ async def fill(ff, sim, line):
 LINES = ["quota", "lane", "keyed quota", "budget", "suspended budget", "closed budget", "per budget", "lock"]
 
 
-@everywhere
-@pytest.mark.parametrize("line", LINES)
+@dealt("line", LINES)
 async def test_a_tenant_counts_its_own_runs_and_a_run_without_one_counts_all(ff, sim, line):
     kind, value, options = await fill(ff, sim, line)
     runs = await one_by_one(

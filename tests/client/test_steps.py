@@ -10,10 +10,10 @@ from flowfabric import FlowFabric, Task, errors, sync
 from flowfabric.contracts import ExplainExecutionArgs, ReadStepsArgs
 from flowfabric.engine.operations import steps
 from tests.support.polling import until
-from tests.support.simulations import everywhere, on, store_url
+from tests.support.simulations import on, on_each_store, store_url
 
 
-@everywhere
+@on_each_store
 async def test_steps_are_listed_in_their_order_without_other_entries(ff, sim):
     ff.handler(name="other")(lambda: None)
 

@@ -20,7 +20,7 @@ from flowfabric.contracts import ClaimBatchArgs, ExplainExecutionArgs, ReadNextC
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.app.clients import stranger
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 @dataclass
@@ -59,7 +59,7 @@ async def explained(ff, run):
     return (await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
 
 
-@everywhere
+@also_served
 async def test_a_bound_call_stands_wherever_a_handler_and_its_input_do(ff, simulating):
     sender = ff.handler(send)
     call = sender.bind("ada", Path("a.pdf"), priority="low")
@@ -281,7 +281,7 @@ async def test_a_call_in_the_wrong_place_is_refused(ff, sim):
     assert repr(adder.bind(123, 456)) == "<BoundCall add(a, b)>"
 
 
-@everywhere
+@also_served
 async def test_equal_calls_are_one_run_under_one_idempotency_key(ff, sim):
     adder = ff.handler(add)
     first = await ff.submit(adder.bind(1, b=2), idempotency_key="k")

@@ -14,7 +14,7 @@ from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import IdempotencyConflict, LaneClosed
 from tests.app.clients import stranger
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import also_served, on
 
 NAMES = ArgumentNames(["a", "b"], {"A": "a"})
 
@@ -35,7 +35,7 @@ def submitters(ff, handler):
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 @pytest.mark.parametrize("options", [{"lane": "post", "retries": 1}, {"lock": "a", "overlap": Debounce(5)}])
 async def test_a_call_is_one_submission_whichever_form_comes_first(ff, simulating, options):
     handler = ff.handler(**options)(ship)
@@ -62,7 +62,7 @@ async def test_an_object_for_one_parameter_is_not_a_call_with_its_members(ff, si
                 await submit("scale", {"a": 1, "b": 2}, idempotency_key="key")
 
 
-@everywhere
+@also_served
 async def test_a_flow_is_one_submission_whichever_form_its_members_have(ff, simulating):
     handler = ff.handler(lane="post")(ship)
 
@@ -161,7 +161,7 @@ def test_reordered_parameters_do_not_make_other_arguments_equal():
     assert not is_same_call(before, after)
 
 
-@everywhere
+@also_served
 async def test_a_submission_that_its_lane_refuses_leaves_its_key_free(ff, simulating):
     call = ff.handler(ship).bind("lamp", 2)
     async with simulating(ff):
@@ -210,7 +210,7 @@ async def test_equal_sets_are_one_submission_in_any_order_but_lists_are_not(simu
                 await ff.submit(call, idempotency_key="bound")
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("changed", [{"priority": 5}, {"lane": "other"}, {"timeout": 60}, {"deadline": 600}])
 async def test_a_flow_key_finds_its_flow_after_the_handlers_options_have_changed(ff, sim, changed):
     def submit(handler, count=2, **options):
@@ -226,7 +226,7 @@ async def test_a_flow_key_finds_its_flow_after_the_handlers_options_have_changed
             await submit(deployed, **other)
 
 
-@everywhere
+@also_served
 async def test_a_replay_leaves_its_key_to_the_run_that_has_it(ff, sim):
     call, options = ff.handler(ship).bind("lamp", 2), {"idempotency_key": "a", "key_window": 0}
     first = await ff.submit(call, **options)

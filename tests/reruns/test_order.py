@@ -11,7 +11,7 @@ from flowfabric import Retry, SyncTask, Task
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.reruns.calls import REPEATS_MAX
 from flowfabric.task.journal import gate_log
-from tests.support.simulations import everywhere, exact_instants
+from tests.support.simulations import also_served, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, splices_of, why
 
 
@@ -54,7 +54,7 @@ async def by_callbacks(task, ranks):
     return found
 
 
-@everywhere
+@also_served
 async def test_results_arrive_in_the_first_order_in_every_run(ff, sim, did):
     @ff.handler
     async def order(task: Task):

@@ -21,7 +21,7 @@ from tests.reruns.shops import (
     shop,
     two_notes,
 )
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 pytestmark = pytest.mark.slow
 
@@ -290,7 +290,7 @@ async def test_a_waiting_reservation_does_not_overtake_a_timer_after_an_outage(f
     assert await run.result() is None
 
 
-@everywhere
+@also_served
 @every_coupon
 async def test_an_added_note_keeps_the_order_on_every_store(simulating, coupon):
     old, new = shop(effects := [], in_task), shop(effects, in_task, two_notes)

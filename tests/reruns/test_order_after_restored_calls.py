@@ -17,7 +17,7 @@ from tests.reruns.shops import (
     price_after,
     shop,
 )
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 pytestmark = pytest.mark.slow
 
@@ -122,7 +122,7 @@ async def test_an_ordinary_app_warns_of_a_removal_that_a_signal_may_overtake(rem
     assert "was recorded and was not asked for" in caplog.text
 
 
-@everywhere
+@also_served
 async def test_a_restored_step_keeps_the_order_on_every_store(simulating):
     old = shop(effects := [], in_task, two_steps)
     assert await price_after(old, shop(effects, in_task), old, coupon="after", simulating=simulating) == 100

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from flowfabric import FixedBackoff, Retry, RunFailed, SignalTimeout, Task
-from tests.support.simulations import everywhere, exact_instants
+from tests.support.simulations import also_served, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin
 
 
@@ -108,7 +108,7 @@ async def test_a_timeout_around_a_durable_wait_fires_on_time_and_once(ff, sim, d
     assert len(did) == 1
 
 
-@everywhere
+@also_served
 async def test_each_round_of_a_loop_has_its_own_timeout(ff, sim):
     @ff.handler
     async def order(task: Task):

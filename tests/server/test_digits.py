@@ -15,7 +15,7 @@ from tests.server.calls import create
 from tests.server.conftest import ID
 from tests.server.links import PUBLIC, held
 from tests.support.json_numbers import NUMBERS, OUT_OF_RANGE
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 LONG = "0.1000000000000000000001"
 EXACT = msgspec.Raw(NUMBERS)
@@ -97,7 +97,7 @@ async def test_a_stored_input_is_read_and_exported_with_its_digits(client, value
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 async def test_results_steps_notes_and_frames_are_read_with_their_digits(client, ff, sim):
     @ff.handler
     async def work(task: Task):
@@ -169,7 +169,7 @@ async def test_an_answer_is_recorded_and_listed_with_its_digits(client, post, ff
     assert list(map(str, await run.result())) == decimals(NUMBERS)
 
 
-@everywhere
+@also_served
 async def test_an_edit_of_the_last_digit_is_an_edit_and_reaches_the_call(client, post, ff, sim):
     def pay(amount: Decimal):
         raise AssertionError("an approval calls nothing")

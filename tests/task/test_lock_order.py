@@ -9,16 +9,15 @@ from flowfabric import Debounce, FlowFabric, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.testing import ManualClock
-from tests.support.simulations import START, everywhere
+from tests.support.simulations import START, dealt, everywhere
 
 pytestmark = pytest.mark.slow
 
 PARTITIONS = [200, 7, 105, 64, 130, 1, 255, 33]
 
 
-@everywhere
 @pytest.mark.parametrize("gap_s", [0, 1])
-@pytest.mark.parametrize("own_at", [0, 1, 7])
+@dealt("own_at", [0, 1, 3, 7])
 async def test_delayed_runs_take_a_free_lock_in_order_after_an_outage(ff, sim, gap_s, own_at):
     seen = []
 

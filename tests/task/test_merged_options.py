@@ -16,7 +16,7 @@ from flowfabric.core.rules import overlap as rules
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import ExecutionNotFound
 from tests.app.clients import stranger
-from tests.support.simulations import everywhere, exact_instants
+from tests.support.simulations import exact_instants, on_each_store
 
 DAY = 86_400
 both = pytest.mark.parametrize("overlap", [Batch(9, within=5), Debounce(5)], ids=["batch", "debounce"])
@@ -169,7 +169,7 @@ async def test_an_item_does_not_postpone_a_batch_beyond_its_deadline(ff, sim):
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 @both
 async def test_a_run_its_fork_and_its_hook_are_found_by_the_tags_of_every_submission(ff, simulating, overlap):
     @ff.handler
@@ -209,7 +209,7 @@ async def test_too_many_tags_open_the_next_run(ff, sim, monkeypatch, overlap, bo
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("overlap", [Batch(9, within=5), "skip"], ids=["batch", "skip"])
 async def test_each_key_keeps_its_own_window(ff, simulating, overlap):
     handler = ff.handler(lock="a", overlap=overlap)(echo)
@@ -260,7 +260,7 @@ async def test_too_many_windows_open_the_next_run(ff, sim, monkeypatch):
     assert [run.duplicate for run in runs] == [False, True, True, True, True, False]
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("ending", ["one cancelled", "two cancelled", "first deleted"])
 async def test_an_older_debounced_input_does_not_run_last_after_newer_runs_have_ended(ff, sim, ending):
     note, starts = timed(ff, Debounce(5))
@@ -350,7 +350,7 @@ def saving(ff):
     return save, saved
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("how", ["by name", "with an id"])
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_no_input_is_merged_past_a_run_that_queues_in_another_partition(ff, sim, how, is_cancelled):

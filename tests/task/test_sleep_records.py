@@ -9,7 +9,7 @@ from flowfabric import Task, errors
 from flowfabric.contracts import ReadJournalArgs
 from flowfabric.core.journal.roles import Role
 from flowfabric.testing import simulate
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import on, on_each_store
 
 
 async def alone(task):
@@ -71,7 +71,7 @@ async def test_a_sleep_is_recorded_once_and_lasts_as_long_as_asked(ff, sim, code
     assert [entry.role for entry in entries if entry.name.endswith("nap")] == [Role.SLEEP]
 
 
-@everywhere
+@on_each_store
 async def test_a_sleep_with_an_invalid_name_fails_in_the_handler_and_releases_nothing(ff, sim):
     @ff.handler
     async def napping(task: Task) -> int:

@@ -18,7 +18,7 @@ from flowfabric.testing import crash_at_each_step
 from tests.app.clients import stranger
 from tests.support.editions import earlier_workers
 from tests.support.recordings import debug_both_ways
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.support.untyped import PLAIN_ROW, ROW
 
 
@@ -87,7 +87,7 @@ def differing(seen, expected):
     return {place for got in seen for place, shown in got.items() if shown != repr(expected)}
 
 
-@everywhere
+@also_served
 async def test_every_boundary_inside_a_run_keeps_the_classes_in_every_run(ff, sim):
     run = await take_tour(ff, sim, add_tour(ff, seen := []))
     await sim.crash()

@@ -10,13 +10,13 @@ from flowfabric import Depends, Fatal, FlowFabric, RunFailed, SyncTask, Task, sy
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
 from tests.support.dry_runs import dry_run
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.worker.providers import logged
 
 tenant = ContextVar("tenant")
 
 
-@everywhere
+@also_served
 async def test_carried_values_come_first_then_the_apps_dependencies_then_the_handlers(simulating):
     log = []
     first = Depends(lambda: log.append(tenant.get()))

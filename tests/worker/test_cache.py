@@ -13,7 +13,7 @@ from flowfabric.core.records import JournalRecord, Suspension, key_for
 from flowfabric.stores.memory import MemoryStore
 from tests.support.caches import EVERY_RUN
 from tests.support.polling import until
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 from tests.worker.chats import STYLES, chat_on
 from tests.worker.stage import until_state, working
 
@@ -45,7 +45,7 @@ async def entries_read_by_turn(simulating, style):
     return read
 
 
-@everywhere
+@on_each_store
 async def test_a_late_turn_reads_as_many_entries_as_an_early_one(simulating):
     assert await entries_read_by_turn(simulating, "re-run") == [1, 3, 3, 3, 3]
 

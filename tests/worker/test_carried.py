@@ -11,7 +11,7 @@ import pytest
 from flowfabric import Carried, Depends, Every, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ScheduleConflict
 from flowfabric.testing import simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.worker import carrying
 
 tenant = ContextVar("tenant")
@@ -40,7 +40,7 @@ def ff():
     return app
 
 
-@everywhere
+@also_served
 async def test_a_value_reaches_handlers_steps_threads_and_all_that_they_submit(ff, simulating):
     @ff.handler
     async def parent(task: Task) -> list:
@@ -167,7 +167,7 @@ async def test_an_explicit_tag_wins_and_none_counts_as_unset(ff, sim):
         assert await (await ff.submit("current")).result() == UNSET
 
 
-@everywhere
+@also_served
 async def test_another_tenant_conflicts_and_another_request_gets_the_same_run(ff, simulating):
     @ff.handler
     async def requested() -> str:

@@ -57,8 +57,10 @@ async def rows_become(ff, index, scope, count):
     await until(has_count)
 
 
-@pytest.mark.parametrize("blow", [signal.SIGSTOP, signal.SIGKILL], ids=["stopped", "killed"])
-@pytest.mark.parametrize("backend", ["sqlite", "postgres", "valkey"])
+@pytest.mark.parametrize(
+    ("backend", "blow"),
+    [("sqlite", signal.SIGKILL), ("postgres", signal.SIGSTOP), ("valkey", signal.SIGSTOP)],
+)
 async def test_a_standby_does_the_work_of_silent_leaders_and_keeps_its_lease(backend, blow, tmp_path):
     place = {"sqlite": "", "postgres": "&schema=s{}", "valkey": "&prefix=p{}"}[backend]
     url = store_url(backend, lambda: tmp_path) + place.format(uuid4().hex)

@@ -13,7 +13,7 @@ from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from tests.support.caches import EVERY_RUN
 from tests.support.polling import until
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 HOUR = 3_600
 
@@ -42,7 +42,7 @@ def chat_on(ff, starts, **options):
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 async def test_a_resident_handler_starts_once_across_every_kind_of_wait(simulating):
     ff, starts, tries = FlowFabric(), [], []
     user = contextvars.ContextVar("user")

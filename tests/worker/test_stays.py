@@ -12,7 +12,7 @@ from flowfabric.contracts.blocking import PauseExecutionArgs
 from flowfabric.errors import InvalidInput
 from tests.engine.fleet import Fleet
 from tests.support.polling import PATIENCE_S, until
-from tests.support.simulations import START, everywhere, exact_instants, on
+from tests.support.simulations import START, exact_instants, on, on_each_store
 
 SECOND = timedelta(seconds=1)
 
@@ -37,7 +37,7 @@ def poller(ff, did, *, is_async=True, **options):
     return ff.handler(name="poll", **{"stay": 1} | options)(in_loop if is_async else in_thread)
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("is_async", [True, False])
 async def test_short_sleeps_keep_the_worker_and_a_longer_one_frees_it(ff, sim, did, is_async):
     run = await ff.submit(poller(ff, did, is_async=is_async), [0.25, 1, 1.001])

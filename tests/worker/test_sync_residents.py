@@ -12,7 +12,7 @@ from flowfabric import Depends, FlowFabric, SignalTimeout, SyncTask, Task
 from flowfabric.worker.runs import cache
 from tests.support.caches import EVERY_RUN
 from tests.support.polling import until
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 HOUR = 3_600
 
@@ -31,7 +31,7 @@ def listener(ff, threads, **options):
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 async def test_it_starts_once_across_every_kind_of_wait(simulating):
     ff, starts, user = FlowFabric(), [], contextvars.ContextVar("user")
 

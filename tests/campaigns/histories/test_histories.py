@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.testing import simulate
 from tests.campaigns.histories.history import Fault, History
-from tests.support.simulations import on
+from tests.support.simulations import dealt
 
 pytestmark = pytest.mark.exhaustive
 
@@ -19,8 +19,7 @@ async def test_a_random_history_breaks_no_promise(number):
     assert await history.play() == [], str(history)
 
 
-@on("sqlite", "postgres", "valkey", "cluster")
-@pytest.mark.parametrize("number", range(2))
+@dealt("number", range(4), in_memory=False)
 async def test_a_random_history_breaks_no_promise_on_any_store(sim_backend, sim_url, number):
     history = History(sim_backend, number)
     assert await history.play(sim_url) == [], str(history)

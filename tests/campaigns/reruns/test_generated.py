@@ -10,7 +10,7 @@ from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.sagas import SagaTrial
 from tests.campaigns.reruns.trial import Trial
 from tests.support.caches import CACHE_MODES
-from tests.support.simulations import on
+from tests.support.simulations import dealt
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -32,8 +32,7 @@ async def test_a_resident_or_evicted_handler_sees_the_same_in_every_run(number):
     assert await Trial(program, ("on", "on", "evicting")[number % 3]).play() == [], str(program)
 
 
-@on("sqlite", "postgres", "valkey", "cluster")
-@pytest.mark.parametrize("number", range(4))
+@dealt("number", range(4), in_memory=False)
 async def test_a_handler_sees_the_same_in_every_run_on_every_store(sim_backend, sim_url, number):
     program = generate(sim_backend, number)
     assert await Trial(program, CACHE_MODES[number % 3]).play(sim_url) == [], str(program)

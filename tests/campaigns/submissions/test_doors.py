@@ -7,7 +7,7 @@ from flowfabric.contracts.options import OPTION_NAMES
 from tests.campaigns.submissions.cases import DAY, DOORS, DRAWS, INTERFACES, Call, Case, Submission, generate
 from tests.campaigns.submissions.lock_trial import LockTrial
 from tests.campaigns.submissions.trial import Trial
-from tests.support.simulations import on
+from tests.support.simulations import dealt
 
 pytestmark = pytest.mark.exhaustive
 
@@ -47,15 +47,13 @@ async def test_a_parent_fails_if_its_corrected_child_loses_the_lock_whose_state_
     assert await Trial(case).play() == [], str(case)
 
 
-@on("sqlite", "postgres", "valkey", "cluster")
-@pytest.mark.parametrize("number", range(0, 60, 6))
+@dealt("number", range(0, 60, 5), in_memory=False)
 async def test_a_run_has_what_its_door_gives_it_on_every_store(sim_backend, sim_url, number):
     case = generate(sim_backend, number)
     assert await Trial(case).play(sim_url) == [], str(case)
 
 
-@on("memory", "sqlite", "postgres", "valkey", "cluster")
-@pytest.mark.parametrize("number", range(12))
+@dealt("number", range(12))
 async def test_submissions_under_one_lock_follow_the_model(sim_backend, sim_url, number):
     trial = LockTrial(sim_backend, number)
     assert await trial.play(sim_url) == [], str(trial)

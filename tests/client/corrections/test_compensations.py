@@ -14,7 +14,7 @@ import pytest
 from flowfabric import Depends, Fatal, FlowFabric, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.core.journal.roles import Role
-from tests.support.simulations import everywhere, steady_dump
+from tests.support.simulations import on_each_store, steady_dump
 from tests.worker.reruns import entries_of, why
 
 refunds = []
@@ -182,7 +182,7 @@ async def test_a_compensation_that_the_new_input_leaves_out_is_missed_before_a_n
     assert "invoice" not in await steps_of(fork)
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("is_late", [False, True])
 async def test_a_trusted_journal_is_not_compared(ff, simulating, is_late):
     ordering(ff)

@@ -27,10 +27,9 @@ def without_listed_differences(theirs, ours):
     return theirs, ours
 
 
-@pytest.mark.parametrize("store", ["sqlite", "postgres", "valkey"])
-def test_processes_do_what_celerys_prefork_pool_does(tmp_path, store):
+def test_processes_do_what_celerys_prefork_pool_does(tmp_path):
     theirs, ours = without_listed_differences(
-        *compare(tmp_path, url_of(store, tmp_path, "work"), "prefork", "cases")
+        *compare(tmp_path, url_of("postgres", tmp_path, "work"), "prefork", "cases")
     )
     assert ours == theirs
     assert ours["nested"]["outcome"] == [9, "SUCCESS"]

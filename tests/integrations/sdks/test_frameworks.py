@@ -14,7 +14,7 @@ from flowfabric import SyncTask, Task
 from flowfabric.integrations.httpx import http_client
 from flowfabric.testing import crash_at_each_step
 from tests.integrations.sdks.provider import KEY
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 pytestmark = pytest.mark.server
 
@@ -92,7 +92,7 @@ async def waits_and_counts(ff, provider, framework, stream):
     return len(provider.requests), (await budget.status()).usage
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("framework", ["agents", "langgraph"])
 async def test_a_framework_is_suspended_for_retry_after(ff, sim, provider, framework):
     assert await waits_and_counts(ff, provider, framework, stream=False) == (3, {"tokens": 60})

@@ -24,7 +24,7 @@ from flowfabric.errors import RunFailed
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from flowfabric.testing import crash_at_each_step
 from tests.integrations.sdks.mocks import Site, chunk, completion, fetch, stream_of
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 pytestmark = pytest.mark.subprocess  # The SDK asks a subprocess for the platform.
 
@@ -70,7 +70,7 @@ async def test_a_request_counts_once_under_any_layers(ff, outcome, rerun, *, blo
     assert (await outcome(chat), len(site.requests)) == ((None, 60), 2)
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize(
     ("reserved", "settled", "counted"),
     [(100, None, 100), (40, None, 90), (100, 5, 90), (100, 95, 95), (40, 200, 200), (100, "raises", 90)],
@@ -291,7 +291,7 @@ def answer(used=None, *, background=True):
     return httpx.Response(200, json={"id": "r", "object": "response", "background": background, **state})
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize(("reserved", "counted"), [(None, 300), (100, 300), (400, 400)])
 async def test_a_background_answer_counts_once_however_often_it_is_fetched(ff, outcome, reserved, counted):
     site = Site(lambda _: answer(300), [answer(), answer()])

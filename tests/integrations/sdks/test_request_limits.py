@@ -21,7 +21,7 @@ from flowfabric.integrations import httpx as steps
 from flowfabric.integrations import httpx2 as steps2
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from tests.integrations.sdks.mocks import Site, completion, fetch
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 pytestmark = pytest.mark.subprocess  # The SDK asks a subprocess for the platform.
 
@@ -185,7 +185,7 @@ async def test_budgets_and_costs_without_the_dimension_stay_as_they_were(ff, sim
     assert status.held_until is None
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("is_in_child", [False, True])
 async def test_the_limits_of_a_run_and_of_its_ancestors_count_requests(ff, sim, is_in_child):
     site = Site(lambda _: httpx.Response(500))
@@ -284,7 +284,7 @@ async def test_a_429_holds_other_runs_until_its_time_has_passed(ff, sim, layers,
     assert await seconds_held(sim, budget) is None
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize(
     ("reply", "held"),
     [

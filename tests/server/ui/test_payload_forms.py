@@ -26,7 +26,7 @@ from flowfabric.stores.memory import MemoryStore
 from tests.server.conftest import SECRET
 from tests.server.shop import MARKUP, address_of
 from tests.server.ui.html_forms import HtmlForm, open_form
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 pytestmark = pytest.mark.slow
 
@@ -205,7 +205,7 @@ async def test_the_start_form_has_a_typed_field_for_each_property(client):
     assert form.texts[form.controls["input.quantity"]["aria-describedby"]] == "How many <b>lamps</b>"
 
 
-@everywhere
+@also_served
 async def test_a_start_form_that_is_sent_twice_starts_one_execution(client, sim, received):
     form = await open_form(client, "/ui/start?kind=order")
     changes = ORDER | {"input.size": "2", "input.gift": None, "input.limit": ""}
@@ -355,7 +355,7 @@ class TestWithSeveralNamespaces:
 # Signals
 
 
-@everywhere
+@also_served
 async def test_a_signal_form_that_is_sent_twice_sends_one_signal(client, ff, sim, received):
     run = await waiting(ff, sim, "checkout")
     paid, packed = (link for link in links(await client.get(address_of(run))) if "/signal?" in link)

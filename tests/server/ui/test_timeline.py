@@ -16,7 +16,7 @@ from flowfabric.server import Role, ServerOptions, entry_for
 from tests.server.links import PUBLIC, held
 from tests.server.shop import address_of
 from tests.server.ui.timeline_page import open_timeline, plain
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.support.step_names import every_name
 
 log = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ def failing(times):
 
 @pytest.mark.central
 @pytest.mark.slow
-@everywhere
+@also_served
 async def test_a_wait_names_what_it_waits_for_and_keeps_its_length_once_it_is_over(start, visit, sim):
     async def order(task: Task):
         await task.wait_for_signal("paid", timeout=14 * DAY_S)
@@ -314,7 +314,7 @@ async def test_a_fresh_replay_shows_none_of_the_old_calls(start, visit, sim):
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 async def test_a_child_is_one_row_that_unfolds_into_its_timeline(start, visit, sim):
     async def ship(task: Task):
         await task.call("pack", 1)

@@ -8,7 +8,7 @@ from flowfabric import FlowFabric, FlowFabricError, Task
 from flowfabric.codec.encryption import Encrypt
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 ADDITIONS = {
     "note": lambda task: task.note(phase="new"),
@@ -62,7 +62,7 @@ async def test_compensations_run_with_their_values_and_the_added_call_has_no_eff
 
 
 @pytest.mark.central
-@everywhere
+@also_served
 @pytest.mark.parametrize("add", ADDITIONS)
 async def test_a_rollback_passes_over_added_calls_on_every_store(simulating, add):
     done = []
@@ -323,7 +323,7 @@ async def undone_after_a_deployment(simulating, body, **options):
     return done
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("change", ["new stage", "new branch", "removed sleep"])
 async def test_a_passed_note_that_leads_to_no_record_adds_no_compensation(simulating, change):
     async def body(task, on_rollback, is_new):
@@ -343,7 +343,7 @@ async def test_a_passed_note_that_leads_to_no_record_adds_no_compensation(simula
     assert await undone_after_a_deployment(simulating, body) == ["refund"]
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("place", ["before a group", "at a member's end", "in an earlier group"])
 async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(simulating, place):
     async def body(task, on_rollback, is_new):
@@ -386,7 +386,7 @@ async def take_time(task, pause):
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 @pytest.mark.parametrize("change", ["removed compensation", "removed in a member", "note in a sibling"])
 @pytest.mark.parametrize("pause", ["sleep", "steps", "signal"])
 async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(simulating, change, pause):
@@ -444,7 +444,7 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
         assert (await run.state(), done) == ("cancelled", ["packed"])
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("place", ["handler", "member", "task"])
 async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it(ff, sim, place):
     done = []
@@ -470,7 +470,7 @@ async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 async def test_every_branch_before_an_unreached_compensation_passes_its_note(simulating):
     freed = []
 
@@ -498,7 +498,7 @@ async def test_every_branch_before_an_unreached_compensation_passes_its_note(sim
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 @pytest.mark.parametrize("place", ["before a group", "in a producer", "beside a background call"])
 async def test_a_later_call_beside_an_added_note_hides_no_recorded_step(simulating, place):
     freed = []
@@ -558,7 +558,7 @@ async def test_a_call_removed_from_a_member_leads_no_rollback_past_the_note_afte
     assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])
 
 
-@everywhere
+@also_served
 async def test_a_compensation_that_an_earlier_deployment_added_hides_no_recorded_step(simulating):
     done = []
 
@@ -610,7 +610,7 @@ async def test_a_note_before_an_unreached_group_is_passed_before_a_sibling_s():
     assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])
 
 
-@everywhere
+@also_served
 async def test_a_sibling_s_retried_step_hides_no_compensation_of_the_failed_attempt(simulating):
     errors = [ConnectionError()]
 

@@ -10,7 +10,7 @@ import pytest
 from flowfabric import Answer, FlowFabric, SignalTimeout, SyncTask, Task, errors, sync
 from flowfabric.contracts import ExplainExecutionArgs, ListQuestionsArgs
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 THREE = ["ada", "bob", "eve"]
@@ -57,7 +57,7 @@ async def inbox(ff, of=None):
     return [approval async for approval in ff.approvals(of=of)]
 
 
-@everywhere
+@on_each_store
 async def test_a_person_counts_once_with_their_last_answer(ask, ff, sim):
     run = await ask(of=THREE, quorum=2, timeout=DAY)
     await run.approve(by="ada", comment="first")
@@ -327,7 +327,7 @@ async def test_the_explanation_names_the_people_without_an_answer(ask, ff):
     )
 
 
-@everywhere
+@on_each_store
 async def test_the_inbox_pages_questions_by_deadline_and_holds_answers_to_the_choices(ff, sim):
     @ff.handler
     async def paint(task: Task, seconds: int | None):

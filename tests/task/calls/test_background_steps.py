@@ -14,7 +14,7 @@ from tests.support.caches import cache_options
 from tests.support.clocks import skip_time
 from tests.support.editions import earlier_workers
 from tests.support.polling import until
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import also_served, on
 
 
 class Shop:
@@ -264,7 +264,7 @@ async def test_a_sync_handler_waits_for_the_step_of_its_thread(ff, sim, shop):
     assert shop.effects == "a b"
 
 
-@everywhere
+@also_served
 async def test_an_error_that_ends_a_task_is_an_event_of_a_completed_run(ff, sim, shop):
     @ff.handler(strict=True)
     async def job(task: Task) -> int:

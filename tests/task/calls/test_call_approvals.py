@@ -18,7 +18,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.server.forms import question_fields, question_payload
 from flowfabric.testing import simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 CALL = {"amount": Decimal("9.99"), "on": date(2027, 1, 2), "note": "two\nlines"}
 SHOWN = {"amount": "9.99", "on": "2027-01-02", "note": "two\nlines"}
@@ -49,7 +49,7 @@ async def open_approval(ff):
 
 
 @pytest.mark.central
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("verb", ["approve", "refuse"])
 async def test_the_approved_arguments_come_back_in_their_types(ff, simulating, verb):
     async with simulating(ff) as sim:
@@ -63,7 +63,7 @@ async def test_the_approved_arguments_come_back_in_their_types(ff, simulating, v
     assert results == [CALL if verb == "approve" else None]
 
 
-@everywhere
+@on_each_store
 async def test_an_edit_voids_earlier_approvals_and_later_ones_must_give_the_arguments(ff, simulating):
     edited = CALL | {"amount": Decimal(5)}
     async with simulating(ff) as sim:

@@ -3,7 +3,7 @@
 import pytest
 
 from flowfabric import SyncTask, Task
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.slips import ending, upgraded
 
 CALLS = {
@@ -45,7 +45,7 @@ async def test_the_call_does_not_begin_and_the_run_can_be_cancelled(ff, sim, did
     assert (await ending(sim, ff, run, 1), did) == ("cancelled", ["free"])
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("name", ["wait_for_signal", "notify"])
 async def test_a_waived_run_waits(ff, sim, did, name):
     handlers(ff, CALLS[name], did)

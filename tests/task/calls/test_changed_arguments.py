@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from flowfabric import FlowFabric, SyncTask, Task, step
 from flowfabric.codec import Encrypt
 from flowfabric.handlers.dependencies import Depends
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.slips import ending, upgraded
 
 
@@ -59,7 +59,7 @@ def checkout(ff, do, **options):
     return checkout
 
 
-@everywhere
+@also_served
 async def test_the_change_is_reported_at_once_and_holds_the_re_run_back(ff, sim, do, did):
     run = await ff.submit(checkout(ff, do), Order())
     await sim.settle()

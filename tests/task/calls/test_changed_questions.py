@@ -11,7 +11,7 @@ from flowfabric.audit import audit
 from flowfabric.contracts import AnswerQuestionArgs, DeliverSignalArgs, ListQuestionsArgs, WaitpointToken
 from flowfabric.engine.ids import new_signal_id
 from tests.support.dry_runs import dry_run
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
@@ -134,7 +134,7 @@ async def test_the_same_question_is_not_asked_again(shop, sim):
     assert shop.paid == [100, 100]
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("shop", ["signal"], indirect=True)
 async def test_a_changed_question_that_is_open_is_closed_and_its_answer_dropped(shop, sim):
     async def body(shop, task, price):

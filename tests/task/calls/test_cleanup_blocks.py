@@ -17,7 +17,7 @@ from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.editions import earlier_workers
 from tests.support.polling import block_until, until
 from tests.support.recordings import debug_both_ways
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 async def started(ff, sim, *submission, **options):
@@ -101,7 +101,7 @@ def seat(request, ff, do, do_sync):
 # Waits
 
 
-@everywhere
+@also_served
 async def test_a_cancelled_wait_runs_its_finally_block_and_no_replay_keeps_the_journal(ff, seat, sim, did):
     run = await cancelled(ff, sim, seat)
     assert did == ["hold", "free", "tell"]
@@ -816,7 +816,7 @@ async def test_a_running_steps_own_block_runs_whole(ff, sim, do, did, *, call, h
     assert (await run.state(), did) == ("cancelled", ["rent", "stop", "free"])
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("ending", ["cancelled", "expired"])
 async def test_the_block_of_a_running_handler_sees_its_variables(ff, sim, do, did, ending):
     @ff.handler

@@ -19,7 +19,7 @@ from flowfabric.errors import InvalidInput
 from tests.support.editions import earlier_workers
 from tests.support.polling import until
 from tests.support.recordings import debug_both_ways
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.worker.reruns import entries_of
 
 calls = []
@@ -90,7 +90,7 @@ async def failure_of(ff, handler):
     return str(failed.value)
 
 
-@everywhere
+@also_served
 async def test_a_call_is_a_recorded_step_with_its_options_and_key(ff, sim):
     @ff.handler(strict=True)
     def in_thread(task: SyncTask) -> bool:

@@ -3,7 +3,7 @@
 import pytest
 
 from flowfabric import Fatal, SyncTask, Task
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 def failing(*errors):
@@ -16,7 +16,7 @@ def failing(*errors):
     return call
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("disturbance", ["none", "retry", "crash"])
 async def test_a_retry_that_fails_for_good_undoes_the_other_items_in_reverse(ff, sim, disturbance):
     north, undone, passes = failing(ConnectionError(), Fatal("sold out")), {}, []

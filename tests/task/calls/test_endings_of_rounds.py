@@ -3,10 +3,10 @@
 import pytest
 
 from flowfabric import Task, errors
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("crashes", [0, 1])
 async def test_on_end_can_tell_a_restart_from_the_end(ff, sim, crashes):
     endings, pending = [], [sim.crash] * crashes
@@ -50,7 +50,7 @@ def subscription_of(ff, effects, opening="nothing"):
     return subscription
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("end", ["cancelled", "expired", "with its parent"])
 async def test_a_run_that_ends_between_rounds_runs_the_next_rounds_compensation(ff, sim, end):
     subscription = subscription_of(ff, effects := [])
@@ -123,7 +123,7 @@ async def failed_account(ff, sim, endings, *, register="on_end", is_first=True, 
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 async def test_a_trusted_replay_keeps_the_signals_and_repeats_the_opening_on_end(ff, sim):
     run = await failed_account(ff, sim, endings := {})
     with pytest.raises(errors.ReplayNotAllowed, match=r"drops the 3 signals.*trust_journal"):

@@ -9,7 +9,7 @@ import pytest
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.task.calls import groups
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 HOUR = timedelta(hours=1)
 
@@ -148,7 +148,7 @@ async def test_the_wait_of_a_loser_is_closed_and_its_signal_goes_to_the_next_wai
         assert await run.result() == [None, 7]
 
 
-@everywhere
+@also_served
 async def test_races_in_a_loop_get_every_signal_in_the_order_of_arrival(simulating, ff):
     @ff.handler
     async def handler(task: Task):

@@ -13,7 +13,7 @@ from flowfabric.contracts import ListExecutionSummariesArgs
 from flowfabric.reruns.branches import current_branch
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import block_until, until
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.worker.reruns import entries_of
 
 CODE = "shielded_step_not_undone"
@@ -350,7 +350,7 @@ async def test_a_shielded_step_is_undone_or_named_and_a_correct_program_causes_n
     assert await run_program(ff, sim, function, **options) == (effects, left, [CODE] if left else [])
 
 
-@everywhere
+@also_served
 async def test_a_step_that_is_left_is_named_on_every_store(ff, sim):
     async def program(t):
         await t.leg("a")
@@ -449,7 +449,7 @@ async def test_a_step_of_a_lost_lease_is_named_until_a_later_try_ends(ff, sim, p
     assert await run_program(ff, sim, lambda t: program(t, die)) == (effects, left, [CODE] if left else [])
 
 
-@everywhere
+@also_served
 async def test_a_step_that_is_killed_beside_a_failed_sibling_is_named(ff, sim, sim_backend):
     log = []
 

@@ -10,7 +10,7 @@ import pytest
 from flowfabric import FlowFabric, SyncTask, Task, step
 from flowfabric.reruns import dropped_coroutines
 from flowfabric.reruns.loop import hook_checks
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.slips import ending, upgraded
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -54,7 +54,7 @@ async def test_nothing_follows_a_call_without_await(ff, sim, do, did, *, name, t
     assert did == []
 
 
-@everywhere
+@also_served
 async def test_deploying_the_await_continues_the_run(ff, sim, do, did):
     @ff.handler
     async def order(task: Task) -> None:

@@ -7,7 +7,7 @@ import pydantic
 import pytest
 
 from flowfabric import Task, errors
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 @dataclass
@@ -59,7 +59,7 @@ def asking(ff, sim):
     return asking
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("kind", [Plain, Struct, Model])
 @pytest.mark.parametrize("name", ["percnt", "Percent", "PERCENT", "precent"])
 async def test_a_misspelt_field_is_refused_and_may_be_corrected(asking, kind, name):

@@ -10,7 +10,7 @@ from flowfabric.server import ServerOptions, Service
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.engine.losses import losing
 from tests.server.live import Follower
-from tests.support.simulations import everywhere, exact_instants
+from tests.support.simulations import exact_instants, on_each_store
 
 
 async def named(name, updates):
@@ -34,7 +34,7 @@ async def test_a_note_outside_of_steps_is_written_once_despite_a_crash_at_any_po
         assert crash.result == {"rounds": 2}, crash.place
 
 
-@everywhere
+@on_each_store
 async def test_followers_get_the_changed_notes(ff, sim):
     @ff.handler
     async def report(task: Task):

@@ -10,7 +10,7 @@ from flowfabric import Depends, Ending, Fatal, FlowFabric, SyncTask, Task, error
 from flowfabric.contracts import CompleteExecutionArgs
 from flowfabric.testing import Stuck
 from tests.support.clocks import LIMIT_S, skip_time
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import also_served, on
 
 
 def refuse():
@@ -46,7 +46,7 @@ def export(request, ff, did):
     return ff.handler(export if request.param == "async" else export_in_thread)
 
 
-@everywhere
+@also_served
 async def test_success_runs_only_the_on_end_functions(ff, export, sim, did):
     run = await started(ff, sim, export)
     await run.signal("go")
@@ -87,7 +87,7 @@ async def test_nothing_runs_between_attempts_and_success_needs_no_rerun(ff, sim,
     assert did == ["run", "run", "release"]
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("disturbance", ["cancel", "crash", "deadline"])
 async def test_the_outcome_is_fixed_once_a_function_has_started(ff, sim, did, disturbance):
     results = itertools.count()
@@ -126,7 +126,7 @@ async def test_the_attempts_timeout_does_not_stop_a_function(ff, did):
     assert did == ["run"]
 
 
-@everywhere
+@also_served
 async def test_a_replay_finishes_a_failed_function_and_no_change_of_state_is_lost(ff, sim, did):
     broken = {1}
 

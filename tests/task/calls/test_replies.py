@@ -12,7 +12,7 @@ from flowfabric.contracts import ReadJournalArgs
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.codecs import CLASSIFIED, EncryptClassified
-from tests.support.simulations import START, everywhere, on
+from tests.support.simulations import START, on, on_each_store
 
 
 @dataclass
@@ -49,7 +49,7 @@ async def asked_in_vain(run, *request, **options):
         await run.ask(*request, timeout=0, **options)
 
 
-@everywhere
+@on_each_store
 async def test_a_caller_gets_the_first_answer_or_learns_that_none_comes(ff, sim):
     run = await ff.submit("cart")
     assert await run.ask("add", "lamp", reply_type=Cart) == Cart(["lamp"])
@@ -78,7 +78,7 @@ async def test_asking_again_finds_the_reply_and_a_plain_signal_gets_none(ff, sim
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 async def test_a_reply_or_a_note_wakes_only_the_handler_that_waits_for_it(ff, simulating, did):
     @ff.handler
     async def customer(task: Task, item: str):

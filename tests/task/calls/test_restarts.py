@@ -21,7 +21,7 @@ from flowfabric.audit import audit
 from flowfabric.contracts import ExecutionPolicy, PauseExecutionArgs
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.codecs import CLASSIFIED, EncryptClassified
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import everywhere, on, on_each_store
 
 DAY = 86_400
 
@@ -53,7 +53,7 @@ def fail_once(seen, key):
         raise ConnectionError
 
 
-@everywhere
+@on_each_store
 async def test_signals_notes_frames_and_the_key_outlast_the_rounds(ff, sim):
     run = await ff.submit("chat", [], idempotency_key="chat")
     for _ in range(2):
@@ -256,7 +256,7 @@ async def test_a_restart_that_is_not_returned_fails_the_run(ff, sim):
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("pause", [0, 5])
 async def test_a_background_listener_loses_no_signal(ff, sim, pause):
     @ff.handler
@@ -290,7 +290,7 @@ async def test_the_limit_of_signals_counts_each_round(ff, sim):
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 async def test_the_records_do_not_grow_with_the_rounds(ff, sim):
     failed, counts = [], []
 

@@ -11,7 +11,7 @@ from flowfabric import ExponentialBackoff, Fatal, Retry, RunFailed, SyncTask, Ta
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.testing import simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import on_each_store
 
 NOON = datetime(2031, 3, 3, 12, tzinfo=UTC)
 
@@ -214,7 +214,7 @@ async def test_a_handler_names_the_time_of_its_next_attempt_while_it_has_one(ff)
     assert provider.seconds == [0, 2 * 86_400]
 
 
-@everywhere
+@on_each_store
 async def test_the_explanation_names_the_step_the_time_and_the_source_of_the_delay(simulating, ff):
     provider = Provider(too_many("240"))
     handler = asking(ff, provider, retries=1)

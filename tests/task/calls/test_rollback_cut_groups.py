@@ -10,7 +10,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, Task
 from flowfabric.stores.scan import all_events
 from flowfabric.task.calls import groups
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 @pytest.fixture(autouse=True)
@@ -106,7 +106,7 @@ async def test_a_task_that_is_started_after_the_group_follows_it_too(simulating)
     assert did == ["uncheck", "first"]
 
 
-@everywhere
+@also_served
 async def test_only_a_replay_with_trust_runs_it(simulating):
     ff, did = shop(in_asyncio, "cancel", strict=True)
     async with simulating(ff):

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from flowfabric import Fatal, SyncTask, Task
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 def write(*_):
@@ -90,7 +90,7 @@ async def test_a_compensation_sees_what_an_except_block_has_set(ff, sim, did, wo
     assert did == seen[:1] != []
 
 
-@everywhere
+@also_served
 async def test_it_is_the_error_of_the_last_attempt(ff, simulating, did):
     def send(attempt):
         raise ConnectionError(f"request {attempt}")

@@ -13,7 +13,7 @@ from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.task.leases.engine import LeasedEngine
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 class Airline:
@@ -50,7 +50,7 @@ def airline():
     return Airline()
 
 
-@everywhere
+@also_served
 async def test_a_cancellation_waits_for_the_first_step_and_undoes_it(ff, sim, airline):
     @ff.handler(strict=True)
     async def trip(task: Task) -> None:
@@ -85,7 +85,7 @@ async def test_a_renewal_during_the_start_of_a_step_keeps_its_name(ff, sim, airl
     assert await airline.cancel(run, explain) == "+slow -slow"
 
 
-@everywhere
+@also_served
 async def test_a_child_rolls_back_before_its_parent(ff, sim, airline):
     @ff.handler
     def leg(task: SyncTask) -> None:

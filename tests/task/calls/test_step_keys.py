@@ -7,10 +7,10 @@ import pytest
 
 from flowfabric import RunFailed, SyncTask, Task
 from flowfabric.testing import crash_at_each_step
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
-@everywhere
+@also_served
 async def test_the_step_key_differs_by_round_branch_nesting_and_execution(ff, sim):
     @ff.handler
     async def order(task: Task):

@@ -12,7 +12,7 @@ from flowfabric.contracts import PauseExecutionArgs, ReadJournalArgs, UnpauseExe
 from flowfabric.task.calls.tries import TRIES_KEPT
 from tests.support.caches import cache_options
 from tests.support.codecs import CLASSIFIED, EncryptClassified
-from tests.support.simulations import START, everywhere, on
+from tests.support.simulations import START, on, on_each_store
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def test_a_step_and_a_handler_retry_the_same_errors(ff, sim, did, *, level
     assert len(did) == calls
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("kind", ["in_loop", "in_thread"])
 async def test_the_deadline_covers_all_tries_and_survives_a_crash(ff, sim, did, unreachable, kind):
     options = {"retries": math.inf, "backoff": 1_500, "deadline": 3_600}
@@ -177,7 +177,7 @@ def test_a_handler_refuses_an_invalid_list(ff, given):
 
 
 @pytest.mark.slow
-@everywhere
+@on_each_store
 @pytest.mark.parametrize(("cache", "is_nested"), [("off", False), ("on", False), ("off", True)])
 async def test_unlimited_tries_do_not_lengthen_the_journal(
     ff, simulating, did, unreachable, *, cache, is_nested

@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric import SyncTask, Task
 from tests.support.polling import until
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.matching.failing_steps import failing
 
 
@@ -74,7 +74,7 @@ async def test_the_retry_finishes_a_step_whose_tasks_were_stopped(
     assert sorted(did) == [0, 1]
 
 
-@everywhere
+@also_served
 async def test_no_store_keeps_the_partial_result(ff, sim, did):
     assert await (await ff.submit(order_with(ff, did, in_task_group, sorted))).result() == [0, 1]
 

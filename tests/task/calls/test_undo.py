@@ -13,7 +13,7 @@ from flowfabric import FlowFabric, RunFailed, SyncTask, Task, step
 from flowfabric.testing import crash_at_each_step
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.worker.reruns import entries_of
 
 
@@ -75,7 +75,7 @@ def codes(sim):
     return [one.code for one in sim.warnings]
 
 
-@everywhere
+@also_served
 async def test_a_cancellation_waits_for_the_step_and_undoes_all_in_reverse(ff, sim, airline):
     @ff.handler(strict=True)
     def trip(task: SyncTask) -> None:

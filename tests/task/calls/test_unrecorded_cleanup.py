@@ -12,7 +12,7 @@ from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.engine import LeasedEngine
 from tests.support.polling import block_until, until
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 
 
 def until_cancelled(task):
@@ -64,7 +64,7 @@ async def closing(ff, sim, did):
     return run, seats
 
 
-@everywhere
+@also_served
 async def test_a_thread_does_not_clean_up_what_a_replay_has_taken_over(closing, did):
     run, seats = closing
     await run.replay(keep_journal=True)
@@ -89,7 +89,7 @@ async def test_the_store_is_told_once_of_all_clean_up_steps(closing, did, monkey
         await run.replay(keep_journal=True)
 
 
-@everywhere
+@also_served
 async def test_a_block_that_only_reports_usage_keeps_the_journal(ff, sim, did):
     is_working = asyncio.Event()
 

@@ -16,7 +16,7 @@ from tests.support.caches import EVERY_RUN
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.editions import earlier_workers
 from tests.support.polling import block_until, until
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import also_served, on
 
 KEPT = ["cancelled_step_kept"]
 
@@ -205,7 +205,7 @@ def travel(ff, airline, *, then=None, **options):
     return trip
 
 
-@everywhere
+@also_served
 async def test_each_undo_is_an_event_and_precedes_on_end(ff, sim, airline):
     run = await ff.submit(
         travel(ff, airline, then=lambda task: task.on_end("end", airline.log.append, "end"))

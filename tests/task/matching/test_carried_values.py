@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.matching.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 
@@ -129,7 +129,7 @@ async def test_a_cleanup_with_a_new_client_in_each_attempt_runs_once(ff, sim, di
     assert did == ["first"]
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("kind", [int, timedelta])
 async def test_a_changed_scalar_in_a_closure_makes_another_call(ff, sim, did, kind, is_format_4):
     charge = failing(1)

@@ -9,7 +9,7 @@ from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.observability.metrics import Metrics
 from tests.support.editions import earlier_workers
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.matching.drifting import (
     CALLS,
     CORRECT,
@@ -42,7 +42,7 @@ async def test_every_kind_of_call_is_compared(simulating, call, value, strict):
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 async def test_each_call_is_reported_once_as_an_event_a_metric_and_in_the_explanation(simulating):
     name, metrics = "n" * 250, Metrics()
 
@@ -251,7 +251,7 @@ async def test_a_renamed_step_is_held_back_by_default(simulating):
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 @pytest.mark.parametrize(
     "cache", [{}, {"journal_cache_mb": 1, "journal_cache_min_entries": 0}], ids=["plain", "cached"]
 )

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import Fatal, FlowFabric, Retry, SyncTask, Task, step
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.slips import ending, upgraded
 
 RETURNED, RAISED = "the handler has returned, but", "the handler has raised before"
@@ -48,7 +48,7 @@ async def test_a_guard_that_sees_the_runs_own_effect_holds_it_back(ff, sim, do, 
     assert await ending(sim, ff, run, 1) == ("failed" if error else "completed")
 
 
-@everywhere
+@also_served
 @pytest.mark.parametrize("error", [None, KeyError("paid")])
 async def test_code_without_the_guard_continues_the_run(ff, sim, do, did, error):
     run = await ff.submit(guarded(ff, do, did, error))

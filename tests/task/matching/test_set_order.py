@@ -13,7 +13,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.codec import Encrypt
 from flowfabric.task.matching.received_sets import ReceivedSets
 from flowfabric.testing import simulate
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.worker.reruns import why
 
 order = ["ann", "bob", "cy", "dee"]
@@ -168,7 +168,7 @@ async def test_a_use_that_does_not_depend_on_the_order_continues(ff, sim, use):
 
 
 @pytest.mark.slow
-@everywhere
+@also_served
 @pytest.mark.parametrize("pick", ["first", "children"])
 async def test_the_run_continues_where_the_set_has_its_first_order(ff, sim, pick):
     run = await after_another_process(ff, sim, declare(ff, SOURCES["step"], PICKS[pick]))

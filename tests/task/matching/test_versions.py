@@ -9,7 +9,7 @@ import pytest
 from flowfabric import SyncTask, Task
 from flowfabric.testing import crash_at_each_step
 from tests.support.dry_runs import dry_run
-from tests.support.simulations import everywhere, steady_dump
+from tests.support.simulations import also_served, steady_dump
 from tests.worker import reruns
 from tests.worker.reruns import begin, why
 
@@ -67,7 +67,7 @@ def check(sim, app, run):
     return dry_run(sim.engine, app.handlers, "default", run.execution_id)
 
 
-@everywhere
+@also_served
 async def test_work_keeps_its_version_and_earlier_versions_leave_it_alone(sim, did):
     run = await begin(sim, app_of(script("a . b", did), 10))
     older = app_of(script("a . b", did), 9)

@@ -13,7 +13,7 @@ from flowfabric import SignalTimeout, Task
 from flowfabric.testing import Stuck
 from flowfabric.testing.simulation import stalls
 from tests.support.polling import until
-from tests.support.simulations import START, everywhere
+from tests.support.simulations import START, on_each_store
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +77,7 @@ async def test_the_clock_jumps_to_the_end_of_a_wait_beside_an_event(ff, sim, wai
     assert seconds_of(sim) == 3_600
 
 
-@everywhere
+@on_each_store
 @pytest.mark.parametrize("is_in_body", [False, True])
 async def test_a_timeout_at_a_queue_fires_each_time_that_it_is_due(ff, sim, is_in_body):
     fired = []

@@ -15,7 +15,7 @@ from flowfabric.reruns.ordering import expected
 from flowfabric.worker.debugging import following
 from flowfabric.worker.debugging.recordings import read_recording
 from tests.support.recordings import debug_both_ways
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import also_served, on
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def register(app, body, **options):
     return app
 
 
-@everywhere
+@also_served
 async def test_a_run_is_followed_to_its_wait_and_then_to_its_failed_step(ff, debug):
     async def body(task):
         await task.on_rollback("undo", act)

@@ -6,7 +6,7 @@ import pytest
 
 from flowfabric import Task
 from flowfabric.stores.scan import all_events
-from tests.support.simulations import everywhere
+from tests.support.simulations import also_served
 from tests.task.matching.retries.programs import (
     Errors,
     act,
@@ -22,7 +22,7 @@ from tests.task.matching.retries.programs import (
 )
 
 
-@everywhere
+@also_served
 async def test_a_retry_reuses_repeats_and_reports_its_calls_on_every_store(sim, finish, did):
     async def job(task: Task):
         with Errors() as errors:
