@@ -32,6 +32,12 @@ async def ids(runs):
     return [run.execution_id async for run in runs]
 
 
+async def test_a_count_adds_up_all_its_pages(ff, sim, monkeypatch):
+    monkeypatch.setattr("flowfabric.engine.operations.counts.COUNT_MAX", 2)
+    await ff.submit_many("report", [None] * 5, delay=60)
+    assert await ff.runs(kind="report").count() == 5
+
+
 async def test_every_filter_narrows_the_selection(ff, sim):
     await ff.submit("report", tags={"customer": "bob"}, idempotency_key="report-1")
     await sim.advance(120)

@@ -115,6 +115,16 @@ async def test_one_wake_up_fills_every_limit_and_the_other_slots(app, gauge, nam
     assert gauge.most == {name: 1, "report": 3, "mail": 4}
 
 
+async def test_the_handlers_of_a_slot_group_share_one_limit(app, gauge):
+    for kind, group in (("export", "reports"), ("report", "reports"), ("mail", "")):
+        handler, _ = held(app, gauge, kind, per_worker=2)
+        handler.slot_group = group
+        await app.submit_many(handler, [None] * 3)
+    async with working(app, concurrency=8):
+        await until(lambda: gauge.now["mail"] == 2 and gauge.now.total() >= 4)
+        assert await app.runs(state="active").count() == 4
+
+
 async def test_a_limit_holds_for_claims_that_join_submissions_and_completions(app, gauge):
     @app.handler(per_worker=2)
     async def export() -> None:

@@ -29,6 +29,10 @@ class Site:
         return http_client(task, **self.options | options)
 
 
+def tokens(amount):
+    return amount and {"tokens": amount}
+
+
 def described(request):
     return f"{request.method} {request.url} {request.content.decode()}".strip()
 

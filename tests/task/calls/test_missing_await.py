@@ -191,6 +191,7 @@ async def freed_by_the_collector(task, do):
     gc.collect(0)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "program",
     [
