@@ -1,6 +1,6 @@
 """The pytest plugin that adapts the suite to Windows and macOS.
 
-It leaves out tests with the marker ``posix``, and under Wine those that ``system/windows/wine.txt`` lists.
+It leaves out tests with the marker ``posix`` on Windows.
 """
 
 import asyncio
@@ -8,7 +8,6 @@ import importlib
 import os
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +16,6 @@ from flowfabric.util import platform
 IS_WINDOWS = os.name == "nt"
 uvloop = asyncio if IS_WINDOWS else importlib.import_module("uvloop")
 """The module of the event loop that a worker prefers."""
-OF_WINE = Path(__file__).parents[1] / "system" / "windows" / "wine.txt"
 
 
 def pytest_configure():
@@ -33,15 +31,11 @@ def pytest_configure():
 def pytest_collection_modifyitems(config, items):
     if not IS_WINDOWS:
         return
-    lines = OF_WINE.read_text(encoding="utf-8").splitlines() if "WINEPREFIX" in os.environ else []
-    of_wine = {line for line in lines if line.startswith("tests/")}
     for item in items:
         if item.get_closest_marker("server"):
             item.add_marker(pytest.mark.posix("the tests' database servers listen on Unix sockets"))
         if "uvloop" in item.name:
             item.add_marker(pytest.mark.posix("uvloop"))
-    left_out = {
-        item for item in items if item.get_closest_marker("posix") or item.nodeid.partition("[")[0] in of_wine
-    }
+    left_out = {item for item in items if item.get_closest_marker("posix")}
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]

@@ -1,6 +1,6 @@
 """Test on Windows Python under Wine, which is set up in ``.windows``.
 
-It needs wine, wine64 and binutils from Debian, and micromamba. Further arguments go to the quick tests.
+It needs wine, wine64 and binutils from Debian, and micromamba.
 """
 
 import argparse
@@ -13,31 +13,24 @@ from tests.system.windows import wine
 SOAK_S = 120
 
 
-def quick(arguments):
-    wine.install_metadata()
-    with wine.running():
-        options = ["--part", "quick", "-n", "2", "--dist", "worksteal", "-p", "no:cacheprovider"]
-        return wine.run_python("-m", "pytest", *options, *arguments)
-
-
-def scenes(_arguments):
+def scenes():
     return subprocess.call([sys.executable, "-m", "pytest", "tests/system/windows"], cwd=ROOT)
 
 
-def soak(_arguments):
+def soak():
     with wine.running():
         return wine.run_python("-m", "tests.campaigns.soak", "--store", "sqlite", "--seconds", str(SOAK_S))
 
 
-PARTS = {part.__name__: part for part in (quick, scenes, soak)}
+PARTS = {part.__name__: part for part in (scenes, soak)}
 
 
 def main():
     parser = argparse.ArgumentParser(prog="make test-windows ARGS=", description=__doc__)
     parser.add_argument("--only", choices=PARTS)
-    given, arguments = parser.parse_known_args()
+    given = parser.parse_args()
     wine.set_up()
-    failed = [name for name, part in PARTS.items() if given.only in (None, name) and part(arguments)]
+    failed = [name for name, part in PARTS.items() if given.only in (None, name) and part()]
     return f"failed: {', '.join(failed)}" if failed else 0
 
 

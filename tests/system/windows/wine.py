@@ -6,8 +6,8 @@ import os
 import shutil
 import subprocess
 import sys
-import zipfile
 from contextlib import contextmanager
+from pathlib import Path
 
 from tests.project.tree import ROOT
 
@@ -23,7 +23,7 @@ KEPT_VARIABLES = ("HOME", "PATH", "TERM", "USER")
 """Others, such as ``SSL_CERT_FILE``, name files that do not exist there."""
 ADDR_NO_RANDOMIZE = 0x0040000
 VERSION = "3.14"
-"""The newest Python for Windows that conda-forge has. The package itself requires 3.15."""
+"""The newest Python for Windows that conda-forge has. ``python315.py`` stands in for the rest."""
 
 
 def environment(**more):
@@ -77,7 +77,8 @@ def set_up():
         )
     # Wine 8 aborts in CopyFile2 and in WMI queries. `shutil` and `platform` can do without them.
     hiding = 'import sys, _winapi; vars(_winapi).pop("CopyFile2", None); sys.modules["_wmi"] = None\n'
-    (PACKAGES / "wine.pth").write_text(hiding, encoding="utf-8")
+    (PACKAGES / "wine.pth").write_text(f"{hiding}import python315\n", encoding="utf-8")
+    shutil.copy(Path(__file__).with_name("python315.py"), PACKAGES)
     if not (PREFIX / "dosdevices" / "e:").is_symlink():
         _create_prefix()
     pins = (ROOT / "requirements" / "dev.txt").read_text(encoding="utf-8")
@@ -87,17 +88,11 @@ def set_up():
         stamp.touch()
 
 
-def install_metadata():
-    """Declare the pytest plugin and the extras to Windows Python, which imports the checkout's source."""
-    for old in PACKAGES.glob("flowfabric-*.dist-info"):
-        shutil.rmtree(old)
-    with zipfile.ZipFile(_build_wheel()) as wheel:
-        wheel.extractall(PACKAGES, [name for name in wheel.namelist() if ".dist-info/" in name])
-
-
 def install_wheel():
     """Install the checkout's wheel into a virtual environment, with pip, as a user does."""
-    wheel = _build_wheel()
+    shutil.rmtree(HOME / "dist", ignore_errors=True)
+    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", HOME / "dist")
+    [wheel] = (HOME / "dist").glob("*.whl")
     assert not run_python("-m", "venv", "--clear", "--without-pip", "--system-site-packages", ".windows/venv")
     command = installed(
         "python",
@@ -131,13 +126,6 @@ def running():
         yield
     finally:
         _run("wineserver", "-k", env=environment(), check=False)
-
-
-def _build_wheel():
-    shutil.rmtree(HOME / "dist", ignore_errors=True)
-    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", HOME / "dist")
-    [wheel] = (HOME / "dist").glob("*.whl")
-    return wheel
 
 
 def _use_fixed_addresses():
