@@ -289,6 +289,39 @@ async def test_a_filter_visits_each_run_once_although_it_fails_again(
 
 
 @pytest.mark.central
+@pytest.mark.parametrize("sorted_max", [100, 2], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "conditions",
+    [{"kind": "set_price"}, {"state": "delayed"}, {"tags": {"shop.id": "7"}}, {"lane": "default"}],
+)
+async def test_runs_that_share_a_lock_start_in_the_order_of_their_submission(
+    ff, sim, conditions, sorted_max, monkeypatch
+):
+    monkeypatch.setattr("flowfabric.engine.operations.search.SORTED_MAX", sorted_max)
+    monkeypatch.setattr(bulk, "ROUND", 3)
+    prices, act = [], bulk._act
+
+    async def act_slowly(engine, request, batch, envelope):
+        results = []
+        for one in batch.items():
+            sim._clock.advance(1)
+            results += await act(engine, request, dict([one]), envelope)
+        return results
+
+    @ff.handler(lock="price")
+    async def set_price(price: int):
+        prices.append(price)
+
+    for price in range(7):
+        await ff.submit(set_price, price, delay=HOUR_S - price, tags={"shop.id": "7"})
+        await sim.advance(0.01)
+    monkeypatch.setattr(bulk, "_act", act_slowly)
+    assert await ff.runs(**conditions).run_now() == 7
+    await sim.advance(1)
+    assert prices == [*range(7)]
+
+
+@pytest.mark.central
 @pytest.mark.parametrize("act", [BulkAct.RUN_NOW, BulkAct.CANCEL])
 async def test_a_worker_finishes_an_action_on_failing_runs_whose_caller_has_died(
     ff, sim, provider, act, monkeypatch

@@ -38,6 +38,7 @@ from flowfabric.core.filters import ended_or_created_at, matching_since
 from flowfabric.core.outlines import MATCHING_SINCE_FIELDS, Outline
 from flowfabric.core.records import Bulk, BulkProgress, spread_identity
 from flowfabric.core.rules.bulk import view_of
+from flowfabric.core.rules.shared.debounce import submission_order
 from flowfabric.core.state import is_paused, is_terminal, public_state
 from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.deletions import delete_executions
@@ -219,8 +220,9 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     criteria = request.filter.at(bulk.started_at)
     search = await Search.begin(engine, bulk.namespace)
     cursor = progress.cursor or progress.full_cursor
-    # Runs that share a lock must be replayed in their order, or the oldest input would have the last word.
-    is_oldest_first = request.act is BulkAct.REPLAY and (cursor is None or progress.is_oldest_first)
+    # Runs that share a lock must start in their order, or the oldest input would have the last word.
+    starts_runs = request.act in (BulkAct.REPLAY, BulkAct.RUN_NOW)
+    is_oldest_first = starts_runs and (cursor is None or progress.is_oldest_first)
     matches, cursor, *_ = await search.page(
         _candidates(request.act, criteria),
         cursor,
@@ -228,7 +230,9 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         oldest_until=bulk.started_at if is_oldest_first else None,
         is_complete=progress.passes > 0 or request.act is BulkAct.RUN_NOW,
     )
-    if is_oldest_first:
+    if request.act is BulkAct.RUN_NOW:
+        matches.sort(key=lambda one: submission_order(one.created_at, one.execution_id))
+    elif is_oldest_first:
         matches = await in_replay_order(engine, bulk, matches)
     selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)

@@ -10,6 +10,7 @@ submission order, which never changes, and so finds every execution that matches
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container
 from contextlib import aclosing
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -329,6 +330,7 @@ class Search:
                 read,
                 limit,
                 newest_first=newest_first,
+                oldest_until=oldest_until,
                 is_complete=is_complete,
                 is_by_submission=is_by_submission,
             )
@@ -360,6 +362,7 @@ class Search:
         limit: int,
         *,
         newest_first: bool,
+        oldest_until: int | None,
         is_complete: bool,
         is_by_submission: bool,
     ) -> tuple[Plan, Read]:
@@ -367,26 +370,26 @@ class Search:
         needs_order = is_complete or is_by_submission
         rows_max = SORTED_MAX if needs_order else min(SORTED_MAX, PAGES_SORTED * max(limit, 50))
         is_small = await self.count_rows(plan, rows_max + 1) <= rows_max
+        sort = partial(self._sorted_by_submission, descending=oldest_until is None)
         if is_small and (criteria.budget or criteria.quota):
             # These plans read no state's index, and may have several rows of one execution.
-            return Plan([], order=BY_SUBMISSION), await self._sorted_by_submission(
-                await read(None, 2 * rows_max)
-            )
+            return Plan([], order=BY_SUBMISSION), await sort(await read(None, 2 * rows_max))
         snapshot = await self.snapshot(criteria, 2 * rows_max) if is_small else None
         if snapshot is not None and (needs_order or newest_first):
-            plan, read = Plan([], order=BY_SUBMISSION), await self._sorted_by_submission(snapshot)
+            plan, read = Plan([], order=BY_SUBMISSION), await sort(snapshot)
         elif snapshot is not None:
             plan, read = Plan([], is_queue=True), _reader_of(snapshot, descending=False)
         elif is_small and not is_complete and (newest_first or is_by_submission):
             # The state shares an index with another state, whose rows would make a snapshot too large.
-            read = await self._sorted_by_submission(await read(None, 2 * rows_max))
+            read = await sort(await read(None, 2 * rows_max))
             plan = Plan([], order=BY_SUBMISSION)
         elif needs_order:
             plan = await self.plan(criteria, BY_SUBMISSION)
             if plan.is_queue:
                 since = None if criteria.since is None else int(criteria.since)
                 plan = Plan(self.everywhere(indexes.CREATED), since=since, order=BY_SUBMISSION)
-            read = self.reader(plan.ending_at(criteria.until))
+            bounded = plan.ending_at(criteria.until)
+            read = self.reader(bounded) if oldest_until is None else self._oldest_first(bounded, oldest_until)
         return plan, read
 
     async def snapshot(self, criteria: ExecutionFilter, rows_max: int) -> list[Row] | None:
@@ -637,9 +640,9 @@ class Search:
                 count += await store.count_index(index, scope, limit=limit - count)
         return count
 
-    async def _sorted_by_submission(self, rows: list[Row]) -> Read:
+    async def _sorted_by_submission(self, rows: list[Row], *, descending: bool) -> Read:
         loaded = (await load_outlines(self.engine, members(rows), self.namespace, "created_at")).values()
-        return _reader_of([(one.created_at, one.execution_id) for one in loaded], descending=True)
+        return _reader_of([(one.created_at, one.execution_id) for one in loaded], descending=descending)
 
     async def _with_bound_execution(self, read: Read, idempotency_key: str, *, descending: bool) -> Read:
         """Return a function that also reads the execution to which an idempotency key is bound now.
