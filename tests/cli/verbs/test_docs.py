@@ -124,7 +124,22 @@ def test_a_search_finds_one_row_item_or_paragraph_and_ignores_the_targets_of_lin
     ],
 )
 def test_a_search_matches_words(search, text, found):
-    assert search(text, "Run a template with `acks_late`.\n\nA late run.\n\nIt retries steps.") == found
+    assert search(text, "Run a template.\n\nA late run.\n\nIt retries steps.") == found
+
+
+@pytest.mark.central
+@pytest.mark.parametrize(
+    ("word", "name"),
+    [
+        ("late", "acks_late"),
+        ("wait_for", "wait_for_note"),
+        ("hmac", "FF_WAITPOINT_HMAC_SECRET"),
+        ("Exceeded", "BudgetExceeded"),
+        ("postgres", "PostgreSQL"),
+    ],
+)
+def test_a_part_of_a_name_is_found_after_the_whole_word(search, word, name):
+    assert search(word, f"{name}\n\nNothing.", f"Here is {word} itself.") == [f"Here is {word} itself.", name]
 
 
 def test_a_search_puts_guides_first_and_then_the_best_match(search):
