@@ -19,9 +19,10 @@ OPTIONAL: Final = {
     "flowfabric.stores.postgres": "flowfabric.stores.postgres",
     "flowfabric.stores.sqlite": "flowfabric.stores.sqlite",
     "flowfabric.stores.valkey": "flowfabric.stores.valkey",
+    "flowfabric.testing": "flowfabric.testing",
     "flowfabric.worker.health": "flowfabric.worker.health",
 }
-"""The packages that need a further library, each with the module whose presence shows that it is in use."""
+"""The packages that only some programs use, each with the module whose presence shows that it is in use."""
 
 
 def preload_modules(packages: tuple[str, ...] = ("flowfabric.",)) -> None:
