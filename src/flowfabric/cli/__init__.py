@@ -67,10 +67,7 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
             code = verb(arguments)
             return code if isinstance(code, int) else int(run(code))
 
-    code = run_guarded(run_verb)
-    if argv is None:
-        gc.freeze()  # The process is about to exit, and need not search its objects for cycles first.
-    return code
+    return run_guarded(run_verb)
 
 
 def _has_task_id(arguments: Namespace) -> bool:

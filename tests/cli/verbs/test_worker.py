@@ -289,6 +289,20 @@ def test_events_are_followed_while_they_happen(shell: Shell, start_worker: Start
     assert event["Completion"]["outcome"] == "success"
 
 
+@pytest.mark.parametrize("command", [["worker", "--max-idle", "0.1s"], ["check"]], ids=" ".join)
+def test_a_file_that_the_app_has_left_open_is_written_at_the_exit(tmp_path, command) -> None:
+    (tmp_path / "app.py").write_text(
+        "from flowfabric import FlowFabric\n"
+        "ff, report = FlowFabric('sqlite:///work.db'), open('report.csv', 'w')\n"
+        "report.write('row')\n"
+        "@ff.handler\n"
+        "async def job(): ...\n"
+    )
+    program = [sys.executable, "-m", "flowfabric", *command, "app:ff"]
+    subprocess.run(program, cwd=tmp_path, capture_output=True, timeout=60, check=False)
+    assert (tmp_path / "report.csv").read_text() == "row"
+
+
 def test_a_worker_exits_with_75_after_its_runs(shell: Shell, start_worker: StartWorker) -> None:
     runs = [shell.submit("last", None, "--lane", "slow") for _ in range(5)]
     worker = start_worker("--max-runs", "3")

@@ -1,6 +1,7 @@
 """The ``server`` and ``new-token`` subcommands: serving a store over HTTP, and creating API tokens."""
 
 import asyncio
+import atexit
 import gc
 import json
 import logging
@@ -105,6 +106,7 @@ async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[
                 replaced = asyncio.create_task(engine.replaced.wait())
                 replaced.add_done_callback(lambda _: server.stop())
                 gc.freeze()  # imported modules are permanent, so the garbage collector can skip them
+                atexit.register(gc.unfreeze)  # or the files that they hold open would never be flushed
                 gc.set_threshold(YOUNG_OBJECTS_MAX)
                 await server.serve()
                 replaced.cancel()
