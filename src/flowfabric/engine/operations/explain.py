@@ -187,7 +187,7 @@ async def _left_steps(engine: Context, execution: Execution) -> tuple[LeftStep, 
         return with_lost_steps((), execution.lost_steps)
     has_completed = execution.outcome is TerminalOutcome.SUCCESS
     steps = [step for step in decode_left_steps(latest.value) if step.is_lost or not has_completed]
-    # A worker of an earlier release may have repeated an interrupted step, and does not correct the list.
+    # A worker of an earlier release may have repeated an interrupted step without correcting the list.
     entries = await load((step.name, step.ordinal) for step in steps if step.is_interrupted)
     repeated = {(entry.name, entry.ordinal) for entry in entries if entry.recorded_at > latest.recorded_at}
     left = [step for step in steps if (step.name, step.ordinal) not in repeated]

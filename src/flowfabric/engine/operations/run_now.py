@@ -1,8 +1,8 @@
 """``run_now``: finding the journal entries whose time an execution waits for, so that its rule ends them.
 
-The journal is read instead of ``Execution.failing``, which lacks sleeps and the tries of older workers. To
-save a read, a claim keeps a prefetched journal that has a waiting sleep, so ``skip_sleep`` can miss a sleep
-of an execution that is being claimed at that moment.
+The journal is read instead of ``Execution.failing``, which lacks sleeps and the tries that earlier releases
+have recorded. To save a read, a claim keeps a prefetched journal that has a waiting sleep, so ``skip_sleep``
+can miss a sleep of an execution that is being claimed at that moment.
 """
 
 from contextlib import suppress
