@@ -41,8 +41,8 @@ demo: .demo-venv/.ready-$(PLACE) ## run the document review example
 test: $(READY) ## run the quick tests of every package, and the protocol and one run on every store
 	@$(PYTEST) --part quick $(ARGS)
 
-test-all: $(READY) ## run the tests of make test and make test-rest
-	@$(PYTEST) $(ARGS)
+test-all: ## run every check and test, and print each stage's time; tests/README.md lists the programs that it needs
+	@.ci/all
 
 test-alerts: ## test the alert rules in deploy/ with Prometheus's promtool (on the path)
 	@promtool check rules deploy/alerts.yaml

@@ -1,4 +1,4 @@
-# Every job calls make targets or the README's commands, so a failure can be reproduced in a checkout with the same command.
+# Every job calls .ci/run, make targets or the README's commands, so a failure can be reproduced in a checkout with the same command.
 name: CI
 
 on:
@@ -6,7 +6,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1"
+    - cron: "17 2 * * *"
   workflow_dispatch:
 
 permissions:
@@ -17,28 +17,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  check:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.15"
-      - run: make check
-      - run: make site
-      - run: make dist
-      - run: make demo
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus # has promtool
-      - run: make test-alerts
-      - uses: actions/setup-node@v6
-        with:
-          node-version: "26"
-      - run: make test-typescript
-
-  test:
+  gate:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
@@ -49,16 +28,13 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # make compat takes the releases from the history
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: sudo apt-get update && sudo apt-get install --yes pgbouncer redis-server
-      - run: make test
-      - run: make test-rest
-      - run: make test-browser # uses the runner's Chrome
-      - run: make test-failover
-      - run: make test-pgbouncer
-      - run: make test-redis
+      - run: make demo
+      - run: make dist
+      - run: .ci/run # uses the runner's Chrome
 
   macos:
     runs-on: macos-15
@@ -90,32 +66,29 @@ jobs:
       - run: python -m pytest --part quick -n 4 --dist worksteal
       - run: python -m tests.campaigns.soak --store sqlite --seconds 120
 
-  wine:
+  all:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     container:
       image: python:3.15-bookworm # has Wine 8
       options: --init --shm-size=1g
-    timeout-minutes: 45
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
-      - run: apt-get update && apt-get install --yes --no-install-recommends wine wine64
-      - run: make test-windows
-
-  compat:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-          fetch-depth: 0 # the releases are taken from the history
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.15"
-      - run: make compat
+      - name: Install the programs that the tests need
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends chromium chromium-l10n pgbouncer redis-server prometheus wine wine64
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make test-all
+      - run: make test-windows ARGS="--only soak"
 
   # Debian 12 packages the oldest PostgreSQL and Valkey that we support.
   versions:

@@ -3,6 +3,7 @@
 import os
 import platform
 import re
+import subprocess
 import sys
 
 import pytest
@@ -52,19 +53,47 @@ def test_a_missing_command_is_seen() -> None:
     assert missing_commands("`make check`, `make tests`, `make docs`, `make bench`, `make demo`") == ["test"]
 
 
-@pytest.mark.parametrize("name", [".ci/run", "requirements/install", "requirements/lock"])
+@pytest.mark.parametrize("name", [".ci/run", ".ci/all", "requirements/install", "requirements/lock"])
 def test_a_script_can_be_run(name: str) -> None:
     assert os.access(ROOT / name, os.X_OK)
     assert (ROOT / name).read_text().startswith("#!")
 
 
-def test_the_workflow_calls_the_targets_of_ci_on_every_python_that_is_claimed():
+def stages_of(script):
+    return set(re.findall(r"(?m)^stage \w+ make ([a-z-]+)", (ROOT / ".ci" / script).read_text()))
+
+
+def test_the_workflow_runs_the_gate_on_every_python_that_is_claimed_and_all_tests_nightly():
     jobs = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())["jobs"]
-    commands = [step.get("run", "") for job in jobs.values() for step in job["steps"]]
-    called = {command.split()[-1] for command in commands if command.startswith("make ")}
-    local = set(re.findall(r"(?m)^ *make ([a-z-]+)", (ROOT / ".ci" / "run").read_text()))
-    assert {"check", "test"} <= local <= called <= set(TARGETS)
-    assert jobs["test"]["strategy"]["matrix"]["python"] == versions.PYTHONS
+    commands = {name: [step.get("run") for step in job["steps"]] for name, job in jobs.items()}
+    assert ".ci/run" in commands["gate"]
+    assert jobs["gate"]["strategy"]["matrix"]["python"] == versions.PYTHONS
+    assert "make test-all" in commands["all"]
+
+
+def test_test_all_has_the_stages_of_the_gate_and_every_target_that_tests():
+    testing = {name for name in TARGETS if name.startswith("test")} - {"test-all", "test-versions"}
+    assert {"check", "site", "test", "compat"} <= stages_of("run") <= stages_of("all")
+    assert testing <= stages_of("all") <= set(TARGETS)
+
+
+def test_the_lists_of_the_gate_name_tests_that_exist():
+    for listing in (ROOT / "tests" / "gate").iterdir():
+        assert f"@tests/gate/{listing.name}" in (ROOT / ".ci" / "run").read_text()
+        for line in listing.read_text().splitlines():
+            file, *names = line.partition("[")[0].split("::")
+            source = (ROOT / file).read_text(encoding="utf-8")
+            assert all(re.search(rf"(def|class) {name}\b", source) for name in names), line
+
+
+@pytest.mark.posix("bash")
+@pytest.mark.subprocess
+@pytest.mark.parametrize(("first", "code", "outcome"), [("true", 0, "passed"), ("false", 1, "FAILED")])
+def test_a_failed_stage_fails_the_run_and_every_stage_is_timed(first, code, outcome):
+    command = ["bash", "-c", f"source .ci/stages.sh; stage one {first}; stage two true; finish"]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ended.returncode == code
+    assert re.findall(r"\d s  (.*)", ended.stdout) == [f"{outcome}  one", "passed  two", "in all"]
 
 
 def test_workers_do_not_warn_of_a_python_that_is_claimed():
