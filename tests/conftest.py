@@ -11,6 +11,7 @@ from _pytest.runner import runtestprotocol
 from hypothesis import settings
 
 from flowfabric.cli import parser
+from flowfabric.reruns.lifetimes import thread_generators
 from flowfabric.util.user_warnings import WarningLog
 from tests.support import clocks, schemas
 from tests.support.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
@@ -51,8 +52,14 @@ def _adapt_unshared_parser(built, project, adapt=parser.adapt_parser):
     adapt(built, project)
 
 
+def _caught_outside_templates(code, offset, caught_at=thread_generators.caught_at):
+    """Skip the page's templates, which a sync handler makes Python disassemble at each ``yield``."""
+    return () if code.co_filename.endswith(".html") else caught_at(code, offset)
+
+
 def pytest_configure():
-    """Cache two functions that would take most of the time of thousands of tests."""
+    """Shorten three functions that would take most of the time of thousands of tests."""
+    thread_generators.caught_at = _caught_outside_templates
     starlette.routing.compile_path = cache(starlette.routing.compile_path)
     parser.build_parser = cache(parser.build_parser)
     parser.adapt_parser = _adapt_unshared_parser

@@ -25,6 +25,7 @@ OF_ONE_SYSTEM = re.compile(
 """``mypy --platform win32`` finds the other names that Windows lacks."""
 
 
+@pytest.mark.slow
 def test_no_other_module_depends_on_the_system():
     found = {
         f"{path.relative_to(SOURCE)}: {match[0]}"

@@ -205,6 +205,7 @@ async def test_waiting_for_a_run_that_stays_held_back_is_stuck_after_few_tries()
     assert next(numbers) < 30
 
 
+@pytest.mark.slow
 async def test_a_stuck_parent_names_its_held_back_child_without_a_strict_simulation():
     ff, numbers = FlowFabric("memory://"), itertools.count()
 
