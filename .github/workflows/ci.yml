@@ -72,7 +72,7 @@ jobs:
     container:
       image: python:3.15-bookworm # has Wine 8
       options: --init --shm-size=1g
-    timeout-minutes: 120
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v5
         with:

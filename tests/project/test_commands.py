@@ -86,6 +86,12 @@ def test_the_lists_of_the_gate_name_tests_that_exist():
             assert all(re.search(rf"(def|class) {name}\b", source) for name in names), line
 
 
+def test_the_gate_has_further_tests_of_every_package():
+    listed = {line.split("/")[1] for line in (ROOT / "tests/gate/packages.txt").read_text().splitlines()}
+    tested = {path.parent.name for path in (ROOT / "tests").glob("*/test_*.py")}
+    assert tested <= listed
+
+
 @pytest.mark.posix("bash")
 @pytest.mark.subprocess
 @pytest.mark.parametrize(("first", "code", "outcome"), [("true", 0, "passed"), ("false", 1, "FAILED")])
