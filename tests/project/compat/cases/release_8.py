@@ -31,8 +31,8 @@ class Tenants(Case):
 
     async def verify(self):
         await self.count(self.main, "completed", 10)
-        # Without turns it would be last. Its exact place varies, as neighbours overtake each other.
-        same("the small tenant passes the backlog", "small" in self.effects_so_far()[:-2], True)
+        # After the holder, every second start is a turn of one of the two tenants.
+        same("the small tenant has its turn", "small" in self.effects_so_far()[:5], True)
 
 
 class FullWindow(Untouched):
