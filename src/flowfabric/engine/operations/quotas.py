@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     UpdateQuotaKeysArgs,
 )
 from flowfabric.core.indexes import EVERYWHERE, QUOTA_KEYS, QUOTAS, RESUMING, WAITING, quota_queue_row
-from flowfabric.core.records import Execution, QuotaPolicy, key_for, quota_identity
+from flowfabric.core.records import Budget, Execution, QuotaPolicy, budget_identity, key_for, quota_identity
 from flowfabric.core.state import is_eligible
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations.lists import Row, load_all, load_executions, load_one, load_records, members
@@ -54,7 +54,8 @@ async def admit_in_order(
 
     Workers pick up work in no strict order. Requesting slots in queue order ensures that free slots still go
     to the executions that are first in line for the quota key. A tenant's execution yields only to those of
-    its own tenant, because it would otherwise hand its turn back.
+    its own tenant, because it would otherwise hand its turn back. None yields to an execution whose budget is
+    closed, which would leave the start unused.
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
     keys = [key_for(QuotaPolicy, quota_identity(policy_id)) for policy_id in (args.quota_policy_id, quota_id)]
@@ -91,7 +92,15 @@ async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> l
     earlier = [other for at, other in head if (at, other) < (order, member)]
     queued = await load_executions(engine, earlier, envelope.namespace)
     tenant = execution.tags.get(TENANT_TAG)
-    return [other for other in queued if tenant in (None, other.tags.get(TENANT_TAG))]
+    queued = [other for other in queued if tenant in (None, other.tags.get(TENANT_TAG))]
+    identities = {budget_identity(budget_id) for other in queued for budget_id in _budget_ids(other)}
+    budgets = await load_all(engine.store, Budget, sorted(identities))
+    closed = {budget.budget_id for budget in budgets if budget.closed_at is not None}
+    return [other for other in queued if closed.isdisjoint(_budget_ids(other))]
+
+
+def _budget_ids(execution: Execution) -> tuple[str, ...]:
+    return (execution.policy and execution.policy.budget_ids) or ()
 
 
 @operation(UpdateQuotaKeysArgs)
