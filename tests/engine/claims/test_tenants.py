@@ -1,16 +1,17 @@
 """Going round the tenants of a line, and what the turns in a lane cost and respect."""
 
-import random
-from collections import Counter
+import asyncio
 
 import pytest
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CancelExecutionArgs
-from flowfabric.core.indexes import TURNS, index_scope, short_digest
-from flowfabric.core.records import Execution, key_for
+from flowfabric.core.commands import ReleaseBlockedWorkArgs
+from flowfabric.core.indexes import TURNS, WAITING, index_scope, short_digest
+from flowfabric.core.records import Execution, QuotaPolicy, key_for, quota_identity
 from flowfabric.engine.claims import lane_turns, tenants
 from flowfabric.engine.claims.tenants import Rounds, in_turns
+from flowfabric.engine.operations import outbox
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.notifications import ANY_CHANGE, Notice, notice_of
 from tests.kit.conformance.budgets import claim_some, claim_work
@@ -97,13 +98,54 @@ async def test_a_reader_gets_past_any_number_of_tenants_in_queues_that_it_does_n
     assert served in await starts(bed, 16, kinds=frozenset({"kind"}))
 
 
-def test_half_of_a_lines_starts_are_turns_however_they_are_grouped():
-    rounds, chance, taken = Rounds(), random.Random(0), Counter()
-    for _ in range(100):
-        for line in "ab":
-            taken[line, "starts"] += (count := chance.randrange(4))
-            taken[line, "turns"] += rounds.take_starts(line, count)
-            assert taken[line, "turns"] == taken[line, "starts"] // 2
+# Quotas
+
+
+async def blocked_backlog(bed, key):
+    """Return the claim of a quota's only slot, a large tenant's waiting runs, and those of two small ones."""
+    await new_quota(bed, cap=1)
+    fields = {"policy": LIMITED, "quota_key": key}
+    large = await queue(bed, "large", 12, **fields)
+    [running] = await claim_work(bed, 1)
+    small = await queue(bed, "a", **fields) + await queue(bed, "b", **fields)
+    assert await claim_work(bed, 20) == ()
+    return running, large[1:], small
+
+
+@pytest.mark.parametrize("key", ["", "shared"])
+async def test_engines_that_free_a_quotas_slot_in_turn_share_one_round(bed, other, key):
+    running, large, small = await blocked_backlog(bed, key)
+    started = []
+    for engine in [bed, other] * 3:
+        await engine.complete(running)
+        [running] = await claim_work(engine, 1)
+        started.append(running.execution_id)
+    assert set(started[::2]) <= set(large)
+    assert set(small) <= set(started[1::2])
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("delay", [0, 1, 2, 3, 5, 8, 13])
+async def test_concurrent_passes_give_a_free_slot_to_one_run(bed, other, delay):
+    running, large, small = await blocked_backlog(bed, "")
+    quota_id = (await bed.execution(running.execution_id)).quota_id
+    release = ReleaseBlockedWorkArgs(subject=key_for(QuotaPolicy, quota_identity(quota_id)), pages=3)
+
+    async def late_pass():
+        for _ in range(delay):
+            await asyncio.sleep(0)
+        await other.engine.execute_unrestricted([release])
+
+    started = []
+    for slots in range(1, 7):
+        with bed.nothing_delivered():
+            await bed.complete(running)
+            await bed.engine.execute_unrestricted([outbox.apply_pending_release(f"{running.execution_id}/1")])
+        await asyncio.gather(bed.engine.execute_unrestricted([release]), late_pass())
+        assert await bed.store.count_index(WAITING, quota_id) == len(large + small) - slots
+        [running] = await claim_work(bed, 1)
+        started.append(running.execution_id)
+    assert set(small) <= set(started[1::2])
 
 
 # Lanes

@@ -13,6 +13,15 @@ from flowfabric.core.records.overrides import Settings
 from flowfabric.core.records.shares import Sharing
 
 
+class QuotaLine(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How far a line of waiting executions has been served, so that all processes take the same turns."""
+
+    starts: int = 0
+    """The number of slots that the line has been given. Every second one is a tenant's turn."""
+    after: str = ""
+    """The cursor from which the next tenant is looked for."""
+
+
 class QuotaPolicy(Record):
     """A quota policy's rate and concurrency limits, and its current usage."""
 
@@ -68,6 +77,8 @@ class QuotaPolicy(Record):
     """The time since which waiting executions have been unblocked without any admission following."""
     wake_count: int = msgspec.field(default=0, name="turn")
     """A counter incremented whenever the quota's waiting executions need to be processed again."""
+    lines: dict[str, QuotaLine] = {}
+    """The lines by the suffixes of their scopes. Under a key, resuming executions have their own."""
     settings: Settings | None = None
     """The quota policy's declared values and operator overrides.
 

@@ -408,6 +408,7 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     return RoomLeft(
         room=room,
         room_to_resume=room_to_resume,
+        lines=quota.lines,
         wake_count=quota.wake_count,
         waiting=quota.waiting,
         due=quota.waking_at is not None and quota.waking_at <= work.now,
@@ -420,15 +421,23 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),),
 )
 def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
-    """Record that a background duty has unblocked a quota's waiters, and schedule the duty's next pass.
+    """Record that a pass unblocks a quota's waiters, and schedule the next pass.
 
     If no waiters seem to be left, clear the quota's ``waiting`` flag and schedule one final pass. Executions
     can be blocked on the quota only while the flag is set, so the final pass cannot miss any.
     """
     quota = work.read(QuotaPolicy, args.quota_identity)
+    if args.lines is not None:
+        if quota is None or quota.lines != args.lines_read:
+            return Settled(action="gone")
+        quota = work.edit(quota)
+        quota.lines = args.lines
     if quota is None or quota.wake_count != args.wake_count:
         return Settled(action="busy")
     quota = work.edit(gather_quota(work, quota))
+    if args.is_unfinished:
+        quota.unclaimed_since, quota.waking_at = None, work.now
+        return Settled(action="more")
     # A full quota shows that the unblocked executions have been admitted already.
     if not (args.more and has_concurrency_room(quota)) or window_frees_at(work, quota) > work.now:
         quota.unclaimed_since = None
