@@ -78,11 +78,13 @@ def test_test_all_has_the_stages_of_the_gate_and_every_target_that_tests():
 
 
 def test_the_lists_of_the_gate_name_tests_that_exist():
+    inherited = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("tests/kit/conformance/*.py"))
     for listing in (ROOT / "tests" / "gate").iterdir():
         assert f"@tests/gate/{listing.name}" in (ROOT / ".ci" / "run").read_text()
         for line in listing.read_text().splitlines():
-            file, *names = line.partition("[")[0].split("::")
+            file, *names = line.removeprefix("--deselect=").partition("[")[0].split("::")
             source = (ROOT / file).read_text(encoding="utf-8")
+            source += inherited if "tests.kit.conformance" in source else ""
             assert all(re.search(rf"(def|class) {name}\b", source) for name in names), line
 
 
