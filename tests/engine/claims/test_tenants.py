@@ -1,6 +1,7 @@
 """Going round the tenants of a line, and what the turns in a lane cost and respect."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -9,9 +10,10 @@ from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.core.commands import ReleaseBlockedWorkArgs
 from flowfabric.core.indexes import TURNS, WAITING, index_scope, short_digest
 from flowfabric.core.records import Execution, QuotaPolicy, key_for, quota_identity
+from flowfabric.core.rules.admission import RECHECK_MS
 from flowfabric.engine.claims import lane_turns, tenants
 from flowfabric.engine.claims.tenants import Rounds, in_turns
-from flowfabric.engine.operations import outbox
+from flowfabric.engine.operations import outbox, quota_waiters
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.notifications import ANY_CHANGE, Notice, notice_of
 from tests.kit.conformance.budgets import claim_some, claim_work
@@ -146,6 +148,32 @@ async def test_concurrent_passes_give_a_free_slot_to_one_run(bed, other, delay):
         [running] = await claim_work(bed, 1)
         started.append(running.execution_id)
     assert set(small) <= set(started[1::2])
+
+
+async def test_half_of_a_quotas_slots_are_turns_however_they_are_grouped(bed):
+    await new_quota(bed, cap=3)
+    await queue(bed, None, 30, policy=LIMITED)
+    running, started = list(await claim_work(bed, 3)), []
+    small = set(await queue(bed, "small", 20, policy=LIMITED))
+    assert await claim_work(bed, 50) == ()
+    for count in (1, 3, 3, 2, 1, 2, 3, 1, 1, 2):
+        with bed.nothing_delivered():
+            for _ in range(count):
+                await bed.complete(running.pop(0))
+        await bed.settle()
+        claims = await claim_work(bed, 3)
+        running += claims
+        started += [claim.execution_id for claim in claims]
+        assert (len(claims), len(small.intersection(started))) == (count, len(started) // 2)
+
+
+async def test_a_slot_is_offered_again_if_its_pass_dies_after_taking_it(bed):
+    running, _, _ = await blocked_backlog(bed, "")
+    with patch.object(quota_waiters, "unblock_waiters", side_effect=OSError("killed")):
+        await bed.complete(running)
+    assert await claim_work(bed, 1) == ()
+    await bed.advance(RECHECK_MS)
+    assert len(await claim_work(bed, 20)) == 1
 
 
 # Lanes
