@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import apsw
 import pytest
 
-from flowfabric import Batch, Debounce, Depends, Every, Failure, Fatal, SyncTask, Task, sync
+from flowfabric import Depends, Every, Failure, Fatal, SyncTask, Task, sync
 from flowfabric.contracts import TENANT_TAG, DescribeExecutionArgs, SetExecutionTagsArgs
-from flowfabric.errors import IdempotencyConflict, InvalidInput, ScheduleConflict
+from flowfabric.errors import InvalidInput
 from flowfabric.task.calls import run_calls
 from tests.kit.dump import differences
 from tests.support.simulations import everywhere, steady_dump
@@ -344,88 +344,3 @@ async def test_a_bad_tenant_is_refused_everywhere_and_nothing_is_stored(ff, seen
 async def test_a_filter_cannot_name_two_tenants(ff, sim):
     with pytest.raises(InvalidInput, match="one tenant"):
         ff.runs(tenant="acme", tags={TENANT_TAG: "globex"})
-
-
-@pytest.fixture
-def submit_as(ff, seen):
-    """Return a function that submits with no tenant, as ``named acme`` or as ``inherited acme``."""
-    calls = []
-
-    @ff.handler
-    async def submitter(task: Task) -> None:
-        async def call():
-            try:
-                calls.append(await calls.pop()())
-            except (IdempotencyConflict, ScheduleConflict) as conflict:
-                calls.append(conflict)
-
-        await task.step("submit", call)
-
-    async def submit_as(who, submit, *arguments, **options):
-        how, _, tenant = who.partition(" ")
-        named = tenant if how == "named" else None
-        calls.append(lambda: submit(*arguments, tenant=named, **options))
-        await (await ff.submit(submitter, tenant=tenant or None)).result()
-        return calls.pop()
-
-    return submit_as
-
-
-@pytest.mark.central
-@pytest.mark.parametrize(
-    ("pair", "is_repeat"),
-    [
-        (("inherited acme", "none"), True),
-        (("inherited acme", "inherited globex"), True),
-        (("inherited acme", "named acme"), True),
-        (("inherited acme", "named globex"), False),
-        (("named acme", "named globex"), False),
-        (("named acme", "none"), False),
-    ],
-)
-async def test_a_key_compares_tenants_only_if_a_submission_names_one(ff, submit_as, sim, pair, is_repeat):
-    for key, (first, second) in enumerate([pair, pair[::-1]]):
-        run = await submit_as(first, ff.submit, "leaf", "a", idempotency_key=str(key))
-        again = await submit_as(second, ff.submit, "leaf", "a", idempotency_key=str(key))
-        assert again.execution_id == run.execution_id if is_repeat else type(again) is IdempotencyConflict
-        flow = await submit_as(first, ff.submit_flow, flow_of(ff, "a"), idempotency_key=str(key))
-        again = await submit_as(second, ff.submit_flow, flow_of(ff, "a"), idempotency_key=str(key))
-        assert again.flow_id == flow.flow_id if is_repeat else type(again) is IdempotencyConflict
-
-
-async def test_the_runs_of_many_tenants_may_repeat_one_keyed_flow_or_schedule(ff, seen, submit_as, sim):
-    for create, conflict in (
-        (
-            lambda tenant: ff.submit_flow(flow_of(ff, "a"), idempotency_key="k", tenant=tenant),
-            IdempotencyConflict,
-        ),
-        (lambda tenant: ff.create_schedule("s", Every(3_600), "leaf", "a", tenant=tenant), ScheduleConflict),
-    ):
-        for who in ("inherited acme", "inherited globex", "none"):
-            assert not isinstance(await submit_as(who, create), Exception)
-        assert type(await submit_as("named globex", create)) is conflict
-
-
-@pytest.mark.central
-@pytest.mark.parametrize(
-    ("overlap", "second", "is_merged"),
-    [
-        (Batch(9, within=60), "inherited acme", True),
-        (Batch(9, within=60), "inherited globex", False),
-        (Batch(9, within=60), "none", False),
-        (Debounce(60), "inherited acme", True),
-        (Debounce(60), "inherited globex", True),
-        (Debounce(60), "named globex", False),
-        (Debounce(60), "none", False),
-    ],
-)
-async def test_a_batch_has_one_tenant_and_a_debounced_run_takes_no_other_named_one(
-    ff, submit_as, simulating, *, overlap, second, is_merged
-):
-    @ff.handler(lock="shared", overlap=overlap)
-    async def index(items: list[int]) -> None:
-        pass
-
-    async with simulating(ff):
-        await submit_as("named acme", ff.submit, index, [1])
-        assert (await submit_as(second, ff.submit, index, [2])).duplicate == is_merged

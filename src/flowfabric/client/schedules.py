@@ -259,7 +259,7 @@ async def schedule_creation(
     require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")
     submissions = Submissions({}, namespace, variables=carried)
     [submission] = await submissions.creations(clock, handler, [value], {**options, "delay": None})
-    given = {*(options.get("tags") or ()), *(() if submission.inherits_tenant else (TENANT_TAG,))}
+    given = {*(options.get("tags") or ()), TENANT_TAG}
     from_context = sorted(submission.tags.keys() - given)
     submission = replace(
         submission,

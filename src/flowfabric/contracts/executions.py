@@ -42,7 +42,7 @@ from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.states import LifecyclePhase, PublicState
-from flowfabric.contracts.tenants import TENANT_TAG, require_run_tags
+from flowfabric.contracts.tenants import require_run_tags
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
@@ -178,11 +178,6 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     def overlaps(self) -> bool:
         """Whether the submission does anything but queue for its lock."""
         return self.overlap is not None and self.overlap.action is not OverlapAction.QUEUE
-
-    @property
-    def inherits_tenant(self) -> bool:
-        """Whether the tenant comes from the submitting run, and so is no part of the submission's content."""
-        return TENANT_TAG in self.uncompared_tags
 
     def validate(self) -> None:
         """Check the tags, the required capabilities and the overlap policy."""

@@ -63,3 +63,11 @@ def tags_to_match(tags: Mapping[str, str], tenant: object) -> dict[str, str]:
     if tags.get(TENANT_TAG, name) != name:
         raise refusal("tenant", name, f"the same as the tag {TENANT_TAG}, because a run has one tenant")
     return {**tags, TENANT_TAG: name}
+
+
+def taken_by_other_tenant(name: str) -> str:
+    """Return the message that refuses a key, id or name of another tenant. It does not name that tenant."""
+    return (
+        f"The {name} belongs to a submission with another tenant, and having no tenant counts as one. Give "
+        f'each tenant its own {name}, or share the work by naming one tenant for it, as in tenant="shared".'
+    )

@@ -31,8 +31,8 @@ async def submit(bed, tenant, outcomes):
 
 @pytest.mark.central
 @pytest.mark.parametrize(("first", "second"), list(itertools.permutations(TENANTS, 2)))
-async def test_a_submission_that_names_its_tenant_shares_no_run_with_another_tenant(first, second):
-    is_repeat = "named" not in first + second or first.split()[-1] == second.split()[-1]
+async def test_a_submission_shares_no_run_with_another_tenant(first, second):
+    is_repeat = first.split()[-1] == second.split()[-1]
     for call in itertools.count(1):
         gate, run_ids = Gate(MemoryStore()), []
         async with Bed(gate) as bed, Bed(gate.inner, clock=bed.clock) as other:

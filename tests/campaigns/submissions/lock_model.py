@@ -15,6 +15,7 @@ class Run:
     due_at: int
     behind: int = 0
     places: int = 1
+    tenant: str | None = None
 
 
 @dataclass
@@ -31,28 +32,29 @@ class LockModel:
         beginnings = (self.queue[:length] for length in range(len(self.queue) + 1))
         return max((runs for runs in beginnings if all(len(runs) <= run.places for run in runs)), key=len)
 
-    def submit(self, kind, overlap, item, places):
-        """Return the runs of which the submitter gets one."""
+    def submit(self, kind, overlap, item, places, tenant):
+        """Return the runs of which the submitter gets one. It never gets or cancels another tenant's."""
         same = [run for run in self.open if run.kind == kind]
-        if overlap == "skip" and same:
-            return same
+        own = [run for run in same if run.tenant == tenant]
+        if overlap == "skip" and own:
+            return own
         if overlap == "cancel":
-            self.end(same)
+            self.end(own)
         unbegun = [run for run in same if run in self.open and run not in self.holders]
-        batches = [run for run in unbegun if run.overlap == "batch" and len(run.items) < SIZE]
+        batches = [run for run in unbegun if run in own and run.overlap == "batch" and len(run.items) < SIZE]
         ordered = [run for run in unbegun if run.overlap in ("debounce", "queue")]
         if overlap == "batch" and batches:
             run = batches[-1]
             run.items.append(item)
             run.due_at = min(run.due_at, self.now) if len(run.items) == SIZE else run.due_at
-        elif overlap == "debounce" and ordered and ordered[-1].overlap == "debounce":
+        elif overlap == "debounce" and ordered and ordered[-1].overlap == "debounce" and ordered[-1] in own:
             run = ordered[-1]
             run.items = [item]
             run.due_at = max(run.behind, min(self.now + WAIT_MS, run.created_at + AT_MOST_MS))
         else:
             behind = ordered[-1].due_at if ordered and overlap in ("debounce", "queue") else 0
             due_at = max(behind, self.now + {"debounce": WAIT_MS, "batch": WITHIN_MS}.get(overlap, 0))
-            self.open.append(run := Run(kind, overlap, [item], self.now, due_at, behind, places))
+            self.open.append(run := Run(kind, overlap, [item], self.now, due_at, behind, places, tenant))
         self.advance(0)
         return [run]
 

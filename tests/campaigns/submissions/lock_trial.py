@@ -5,8 +5,8 @@ import json
 import random
 import tempfile
 from collections import Counter
-from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -17,6 +17,7 @@ import msgspec
 
 from flowfabric import Batch, Debounce, FlowFabric, Task, Template
 from flowfabric.contracts import ExecutionPolicy, ReadLockArgs
+from flowfabric.errors import IdempotencyConflict
 from flowfabric.handlers.overlap import overlap_policy
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
@@ -53,6 +54,8 @@ INTERFACES = (
     "child",
     "member",
 )
+FROM_A_RUN = ("handler", "detached", "child")
+"""The interfaces through which a submission inherits its tenant, unless it names one."""
 TRANSACTIONS = ("transaction", "many in a transaction", "rolled back")
 UNIFORM = ("many", "cli lines", "many in a transaction", "child", "member")
 """The interfaces that take several inputs with one set of options."""
@@ -67,6 +70,7 @@ class Call:
     options: dict
     places: int
     is_templated: bool
+    tenant: str | None
 
     @property
     def inputs(self):
@@ -85,6 +89,10 @@ class LockTrial:
         self.lock, self.shares = (LOCK, TEMPLATE)[number % 2], number % 3 != 2
         # A template cannot lead into a batch's list.
         self.policies = [name for name in POLICIES if name != "batch" or self.lock is LOCK]
+        self.tenants = self.draw.choice([[None], [None, "acme"], ["acme", "globex", None]])
+        if len(self.tenants) > 1:
+            # Runs that queue behind a cancelled debounced run keep their delay, and later ones may pass them.
+            self.policies.remove(self.draw.choice(["cancel", "debounce"]))
         self.declared = self.draw.choice([None, *self.policies])
         self.places = {"edit": self.draw_places(self.declared or "queue"), "read": self.draw_places("queue")}
         self.log = [f"case {number}, with lock={self.lock}, overlap={self.declared} and places={self.places}"]
@@ -115,7 +123,7 @@ class LockTrial:
         ff = FlowFabric()
 
         async def hold(task: Task, items: list[int]) -> None:
-            self.started[task.execution_id] = items
+            self.started[task.execution_id] = items, task.tenant
             await task.wait_for_signal("finish")
 
         async def hold_document(task: Task, items: list[int], number: int) -> None:
@@ -167,7 +175,9 @@ class LockTrial:
             run = self.draw.choice(self.model.holders)
             self.log.append(f"{run.items} finishes")
             seen = self.started.get(self.ids[run])
-            assert seen == run.items, f"its handler got {seen}; these began: {[*self.started.values()]}"
+            assert seen == (run.items, run.tenant), (
+                f"its handler got {seen}; these began: {[*self.started.values()]}"
+            )
             await self.ff.run(self.ids[run]).signal("finish")
             await self.ff.run(self.ids[run]).result()
             self.model.end([run])
@@ -191,7 +201,9 @@ class LockTrial:
         ids = await self.send(door, app, calls)
         if door == "rolled back":
             return
-        submissions = [(call.kind, call.overlap, item, call.places) for call in calls for item in call.items]
+        submissions = [
+            (call.kind, call.overlap, item, call.places, call.tenant) for call in calls for item in call.items
+        ]
         for submission, execution_id in zip(submissions, ids, strict=True):
             runs = self.model.submit(*submission)
             if execution_id not in self.ids.values():
@@ -199,13 +211,18 @@ class LockTrial:
             assert execution_id in map(self.ids.get, runs), f"{submission} did not get one of {runs}"
         if all("idempotency_key" in call.options for call in calls):
             assert await self.send(door, app, calls) == ids, "a repeated key got another run"
+            if door in ("python", "many"):
+                stranger = replace(calls[0], options=calls[0].options | {"tenant": "other"})
+                with suppress(IdempotencyConflict):
+                    raise AssertionError(f"another tenant got {await self.send(door, app, [stranger])}")
         self.tick()
 
     def call(self, door, count):
         draw, items = self.draw, [next(self.items) for _ in range(count)]
         kind = draw.choice(["edit", "edit", "edit", "read"])
+        ordered = [name for name in ("queue", "debounce") if name in self.policies]
         # If one kind could cancel the holder, the other's claim would race with its next submission.
-        overlap = draw.choice(["queue", "debounce", *self.policies] if kind == "edit" else ["queue", "skip"])
+        overlap = draw.choice([*ordered, *self.policies] if kind == "edit" else ["queue", "skip"])
         default = (kind == "edit" and self.declared) or "queue"
         if door in ("child", "member"):
             overlap = default = "queue"
@@ -217,7 +234,10 @@ class LockTrial:
         places = self.places[kind]
         if (places > 1 and overlap != "queue") or draw.random() < 0.5:
             places = options["places"] = self.draw_places(overlap)
-        return Call(kind, overlap, items, options, places, self.lock is TEMPLATE)
+        tenant = draw.choice(self.tenants)
+        if tenant and (door not in FROM_A_RUN or draw.random() < 0.3):
+            options["tenant"] = tenant
+        return Call(kind, overlap, items, options, places, self.lock is TEMPLATE, tenant)
 
     def draw_places(self, overlap):
         return self.draw.choice([1, 2, 3, 3, 5]) if self.shares and overlap == "queue" else 1
@@ -245,7 +265,8 @@ class LockTrial:
                     return (await command(*words)).split()
             case "handler" | "detached" | "child":
                 self.delegated = call
-                await (await self.ff.submit("submitter", door)).result()
+                tenant = "other" if "tenant" in call.options else call.tenant
+                await (await self.ff.submit("submitter", door, tenant=tenant)).result()
                 return self.submitted
             case "member":
                 flow = app.flow("flow")

@@ -551,6 +551,21 @@ def test_a_list_in_throws_breaks_no_retry(app, ff):
         assert ended(job.delay()) == 1
 
 
+def test_a_task_may_be_revoked_by_runs_of_several_tenants_and_from_outside(app, ff):
+    attach(app, ff)
+    later = app.send_task("later", countdown=600)
+
+    @ff.handler
+    def stop(task: SyncTask) -> None:
+        task.step("revoke", lambda: later.revoke())  # noqa: PLW0108 - a step needs a function
+
+    with ff.worker():
+        for tenant in ("acme", "globex"):
+            ff.submit(stop, tenant=tenant).result(timeout=60)
+        later.revoke()
+    assert later.state == "REVOKED"
+
+
 def test_a_task_that_a_run_sends_passes_its_tenant_on_through_retries_and_chains(app, ff):
     attach(app, ff)
     last = app.define(lambda: None, name="last")

@@ -86,7 +86,7 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 class NewestRun(Record):
     """The newest open execution that was submitted with an overlap policy, for one lock and kind.
 
-    Batches with different options have separate records.
+    Batches with different options have separate records, and so have tenants, except for ``Debounce``.
     Concurrent submissions conflict on this record, so each sees the execution that the previous one created.
     """
 

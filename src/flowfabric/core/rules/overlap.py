@@ -5,6 +5,7 @@ Invariants:
 - The execution is created in its lock's partition, so one commit changes it, its input and the ``NewestRun``
   record. A claim and a change of the input conflict on the execution: the change is either in the claimed
   input or in the next execution.
+- No submission skips, cancels or joins an execution of another tenant. It queues behind that one.
 - A submission that got another id than its own leaves an *alias*, so that it counts once if it is repeated.
 - Merging starts no input before its own start time or after its own deadline, and keeps every submission's
   tags and key window. A submission whose other options differ gets another execution; see ``core.merges``.
@@ -24,7 +25,7 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import IDEMPOTENCY_WINDOW_MS, PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
-from flowfabric.contracts.tenants import tenant_of
+from flowfabric.contracts.tenants import TENANT_TAG, tenant_of
 from flowfabric.core.commands import NoteJoinedKeyArgs, Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import OVERLAP, SUPERSEDED_BY, digest
 from flowfabric.core.merges import CLOSED, key_window_ms, options_digest, with_key_window, with_tags
@@ -80,6 +81,7 @@ from flowfabric.core.rules.submissions import (
     request_digest,
     require_open_lane,
     require_reserved,
+    require_same_tenant,
     start_time,
 )
 from flowfabric.core.state import is_terminal, public_state
@@ -114,15 +116,16 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
 
     Each set of options has its own open batch, and so has each period of start times. Neighbouring periods
     are included, so that their boundaries separate no submissions. Debounced runs share one record whatever
-    their options are, because they must stay in order. ``cancel`` has a record for each set of carried
-    values, and ``skip`` one for all; each also looks at the other's.
+    their options and tenants are, because they must stay in order. For each tenant, ``cancel`` has a record
+    for each set of carried values, and ``skip`` one for all; each also looks at the other's.
     """
     policy, kind, carried = args.overlap, args.execution_kind, _carried(args, args.tags)
     if policy is None or policy.action not in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
-        shared = f"{_lock_id(args)}/{digest(kind)}"
+        scope = [kind, TENANT_TAG, tenant] if (tenant := tenant_of(args.tags)) else [kind]
+        shared = f"{_lock_id(args)}/{digest(*scope)}"
         if policy is None or not carried:
             return [shared]
-        apart = f"{_lock_id(args)}/{digest(kind, OverlapAction.CANCEL, repr(carried))}"
+        apart = f"{_lock_id(args)}/{digest(*scope, OverlapAction.CANCEL, repr(carried))}"
         return [apart, shared] if policy.action is OverlapAction.CANCEL else [shared, apart]
     if policy.action is OverlapAction.DEBOUNCE:
         return [debounced_id_of(args)]
@@ -177,7 +180,8 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     """Create an execution, or return the open one that the submission skips or joins.
 
     Raises:
-        IdempotencyConflict: ``skip`` found an execution with other carried values.
+        IdempotencyConflict: ``skip`` found an execution with other carried values, or the id or the key
+            belongs to an execution of another tenant.
         InvalidInput: the input of a batch is not a JSON array.
         Contention, LaneClosed and others: see ``create_execution``.
     """
@@ -187,7 +191,8 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
         raise errors.InvalidInput(field="overlap", rule="given together with a lock", rule_is="condition")
     if (earlier := _earlier_id(work, submission)) is not None:
         older = _older_than(work, args, earlier) if policy.action is OverlapAction.CANCEL else ()
-        if submission.may_be_awaited and (execution := work.read(Execution, earlier)) is not None:
+        if (execution := work.read(Execution, earlier)) is not None:
+            require_same_tenant(submission, tenant_of(execution.tags))
             _note_submitter(work, submission, execution)
         _note_key(work, submission, earlier)
         return Overlapped(result=ExecutionDuplicate(execution_id=earlier), to_cancel=older)
@@ -262,7 +267,7 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
     """Return the unfinished executions that the submission overlaps, the newest one first.
 
     An execution that is rolling back does not count, because it will not do its work. For ``cancel``,
-    neither does one with other carried values.
+    neither does one with other carried values or another tenant.
     """
     submission = args.submission
     cancels = submission.overlap is not None and submission.overlap.action is OverlapAction.CANCEL
@@ -283,6 +288,7 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
         and execution.lock is not None
         and (execution.lock_id, execution.execution_kind) == (_lock_id(submission), submission.execution_kind)
         and not (cancels and _carried(submission, execution.tags) != carried)
+        and not (cancels and tenant_of(execution.tags) != tenant_of(submission.tags))
     ]
 
 
@@ -366,6 +372,8 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
     """Skip the submission or merge it into an open execution, and return whether that was possible."""
     assert args.overlap is not None
     action = args.overlap.action
+    if tenant_of(args.tags) != tenant_of(other.tags):
+        return False
     if action is OverlapAction.SKIP:
         if _carried(args, other.tags) != _carried(args, args.tags):
             raise errors.IdempotencyConflict(
@@ -384,9 +392,7 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
     if not _is_unbegun(other):
         return False
     if action is OverlapAction.DEBOUNCE:
-        # One lock that the runs of many tenants debounce would otherwise merge nothing.
-        may_merge = args.inherits_tenant or tenant_of(args.tags) == tenant_of(other.tags)
-        return may_merge and _debounce(work, other, use, args)
+        return _debounce(work, other, use, args)
     return _append(work, other, use, args, items)
 
 

@@ -26,7 +26,7 @@ from flowfabric.contracts.partitions import FLOW_PARTITIONS, partition_index
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import BlockingReason
-from flowfabric.contracts.tenants import TENANT_TAG, tenant_of
+from flowfabric.contracts.tenants import TENANT_TAG, taken_by_other_tenant, tenant_of
 from flowfabric.core import records
 from flowfabric.core.commands import (
     KeyReserved,
@@ -120,8 +120,12 @@ def submit_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
     """Create an execution that was submitted on its own; see ``create_execution``.
 
     Raises:
+        IdempotencyConflict: the id or the idempotency key belongs to an execution of another tenant.
         NeedsOverlap: the submission or its handler declaration has an overlap policy.
     """
+    work.require_namespace(args.namespace)
+    if (existing := find_existing(work, args.namespace, args.execution_id)) is not None:
+        require_same_tenant(args, tenant_of(existing.tags))
     return create_execution(work, args, may_overlap=True)
 
 
@@ -135,13 +139,11 @@ def create_execution(
             matches no declaration of its kind.
         BudgetNotFound, QuotaPolicyNotFound: the policy refers to a missing budget or quota policy.
         LaneClosed: the lane is draining or disabled.
-        IdempotencyConflict: another submission with the key has created the execution for another tenant.
         Contention: the idempotency key is no longer bound to this execution, or an execution with this id is
             being deleted.
     """
     work.require_namespace(args.namespace)
-    if (existing := find_existing(work, args.namespace, args.execution_id)) is not None:
-        _require_same_tenant(args, existing)
+    if find_existing(work, args.namespace, args.execution_id) is not None:
         if may_overlap and args.overlaps and args.lock is not None:
             raise NeedsOverlap(args)  # A repeated request completes its cancellations.
         keep_for_submitter(work, args, args.execution_id)
@@ -170,17 +172,13 @@ def create_execution(
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
 
 
-def _require_same_tenant(args: CreateExecutionArgs, execution: Execution) -> None:
-    """Raise ``IdempotencyConflict`` if a submission names another tenant than its key's execution has.
-
-    A replay may have changed the tenant, and the key's reservation then decides alone.
-    """
-    has_key = args.idempotency_key == execution.idempotency_key and not execution.replay_count
-    named = None if args.inherits_tenant else tenant_of(args.tags)
-    if args.idempotency_key and has_key and named not in (None, tenant_of(execution.tags)):
-        raise errors.IdempotencyConflict(
-            idempotency_key=args.idempotency_key, execution_id=execution.execution_id
-        )
+def require_same_tenant(args: CreateExecutionArgs, owner: str | None) -> None:
+    """Raise ``IdempotencyConflict`` unless a submission has the tenant that owns its key or id."""
+    if tenant_of(args.tags) == owner:
+        return
+    if key := args.idempotency_key:
+        raise errors.IdempotencyConflict(taken_by_other_tenant("idempotency key"), idempotency_key=key)
+    raise errors.IdempotencyConflict(taken_by_other_tenant("id"), execution_id=args.execution_id)
 
 
 def keep_for_submitter(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
@@ -411,12 +409,19 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     supplied, or once the handler declaration has been applied. A repeated key therefore still finds its
     execution after a deployment has changed the handler, or if one caller submits by name and another has
     the handler's code. Inputs are equal if they have the same bytes or the same arguments.
+
+    Raises:
+        IdempotencyConflict: the key is bound to another submission, or to an execution of another tenant.
     """
     work.require_namespace(args.namespace)
     identity = key_reservation_identity(args.namespace, args.idempotency_key)
     bound = work.read(KeyReservation, identity)
     if bound is not None and _bound_until(work, bound) > work.now:
-        if not (_repeats(work, args, bound) or _repeats_for_same_tenant(work, args, bound)):
+        if args.submission is not None:
+            # A replay may have given the execution another tenant since the key was bound.
+            first = work.read(Execution, bound.execution_id)
+            require_same_tenant(args.submission, bound.tenant if first is None else tenant_of(first.tags))
+        if not (_repeats(work, args, bound) or _repeats_with_tenant_toggled(work, args, bound)):
             raise errors.IdempotencyConflict(
                 idempotency_key=args.idempotency_key, execution_id=bound.execution_id
             )
@@ -471,23 +476,19 @@ def _repeats(work: Work, args: ReserveIdempotencyKeyArgs, bound: KeyReservation)
     return is_same_call(calls, bound.call_digests) and not set(options).isdisjoint(bound.option_digests)
 
 
-def _repeats_for_same_tenant(work: Work, args: ReserveIdempotencyKeyArgs, bound: KeyReservation) -> bool:
-    """Return whether a submission matches the first, except that only one of the two names their tenant.
-
-    A digest includes a named tenant, but not an inherited one.
-    """
-    given = args.submission
-    if given is None or TENANT_TAG not in given.tags:
+def _repeats_with_tenant_toggled(work: Work, args: ReserveIdempotencyKeyArgs, bound: KeyReservation) -> bool:
+    """Return whether a submission matches the first, except that only one of their digests has the tenant."""
+    if args.submission is None or TENANT_TAG not in args.submission.tags:
         return False
-    first = work.read(Execution, bound.execution_id)
-    if (bound.tenant if first is None else tenant_of(first.tags)) != tenant_of(given.tags):
-        return False
-    other = with_naming_reversed(given)
+    other = with_tenant_toggled(args.submission)
     return _repeats(work, replace(args, submission=other, digest=request_digest(other)), bound)
 
 
-def with_naming_reversed(args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """Return a submission as if it named its inherited tenant, or inherited its named one."""
+def with_tenant_toggled(args: CreateExecutionArgs) -> CreateExecutionArgs:
+    """Return a submission whose digests leave the tenant out if they had it, and otherwise include it.
+
+    The digests of format 6 lack an inherited tenant.
+    """
     return replace(args, uncompared_tags=tuple({*args.uncompared_tags} ^ {TENANT_TAG}))
 
 
@@ -495,7 +496,7 @@ def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
     """Return the execution to which a key would still be bound, had a failover not lost the reservation.
 
     Raises:
-        IdempotencyConflict: it has another kind, input or named tenant. The digest of its options is lost.
+        IdempotencyConflict: it has another kind, input or tenant. The digest of its options is lost.
     """
     for execution in filter(None, work.read_all(Execution, args.keyed_ids)):
         has_key = (execution.namespace, execution.idempotency_key) == (args.namespace, args.idempotency_key)
@@ -506,7 +507,7 @@ def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
             continue
         given, payload = args.submission, work.read(Payload, execution.execution_id)
         if given is not None:
-            _require_same_tenant(given, execution)
+            require_same_tenant(given, tenant_of(execution.tags))
         is_merged = execution.overlap is not None and execution.overlap.submissions > 1
         is_replaced = is_merged or execution.input_revision or execution.restart_count
         if given is not None and payload is not None and not is_replaced:

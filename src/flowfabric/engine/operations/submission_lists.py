@@ -23,6 +23,8 @@ from flowfabric import errors
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.overlap import OverlapAction
+from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.payloads.key_templates import with_filled_templates
 from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.core.registry import execution_subject
@@ -147,7 +149,11 @@ def _path_of(store: Store, args: CreateExecutionArgs) -> object:
     """Return a value that is equal for submissions which keep their order if they are decided together."""
     if args.lock is None:
         return None
-    return (args.execution_kind, args.overlap) if args.overlaps else store.place_of(execution_subject(args))
+    if args.overlap is None or not args.overlaps:
+        return store.place_of(execution_subject(args))
+    # A cancellation passes the lock on within its commit, which would let it overtake another tenant's run.
+    tenant = tenant_of(args.tags) if args.overlap.action is OverlapAction.CANCEL else None
+    return args.execution_kind, args.overlap, tenant
 
 
 async def _gathered(calls: Mapping[Any, Awaitable[Any]]) -> dict[Any, Any]:

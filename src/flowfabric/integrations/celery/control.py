@@ -116,7 +116,8 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
             [command] = await Submissions({}, app.namespace).creations(
                 engine, REQUEST_KIND, [task_id], {"lane": REQUEST_KIND, "idempotency_key": key}
             )
-            created = await engine.execute(replace(command, submitted_by=submitter_id))
+            # Anyone may repeat the request, so it does not take the calling run's tenant.
+            created = await engine.execute(replace(command, submitted_by=submitter_id, tags={}))
             await engine.execute(CancelExecutionArgs(execution_id=created.execution_id, reason=reason))
         runs = app.runs(tags={ID_TAG: task_id}, state="open")
         if all([await _cancel_unclaimed(engine, run) async for run in runs]):

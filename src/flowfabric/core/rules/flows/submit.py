@@ -18,7 +18,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowResult,
 )
 from flowfabric.contracts.member_errors import name_member
-from flowfabric.contracts.tenants import tenant_of
+from flowfabric.contracts.tenants import taken_by_other_tenant, tenant_of
 from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import without_marks, without_value_labels
@@ -54,7 +54,12 @@ from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_o
 from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
 from flowfabric.core.rules.shared.debounce import queue_submissions
-from flowfabric.core.rules.submissions import as_given, create_execution, request_digest, with_naming_reversed
+from flowfabric.core.rules.submissions import (
+    as_given,
+    create_execution,
+    request_digest,
+    with_tenant_toggled,
+)
 from flowfabric.core.work import Work
 lazy from flowfabric.core.payloads.call_digests import have_same_defaults
 
@@ -115,7 +120,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     """Atomically create a flow with its members and graph. Repeating the submission changes nothing.
 
     Raises:
-        IdempotencyConflict: a different submission has already created a flow with this id.
+        IdempotencyConflict: a different submission, or another tenant's, has created a flow with this id.
         InvalidInput: a member's execution already exists, or is in a different partition or namespace. See
             ``create_flow`` and ``add_edges`` for further errors.
     """
@@ -123,8 +128,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     created = create_flow(work, opening)
     flow = get_flow(work, args.flow_id)
     if isinstance(created, FlowExists):
-        if not (_repeats(work, args, flow) or _repeats_for_same_tenants(work, args, flow)):
-            raise errors.IdempotencyConflict(flow_id=args.flow_id)
+        _require_repeat(work, args, flow)
         return created
     ids = tuple(submission.execution_id for submission in args.executions)
     names = (*args.member_names, *[""] * len(ids))[: len(ids)]
@@ -172,6 +176,20 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
 
 
+def _require_repeat(work: Work, args: SubmitFlowArgs, flow: Flow) -> None:
+    """Raise ``IdempotencyConflict`` unless a submission repeats the flow's, for the same tenants."""
+    stored = work.read_all(Execution, [member.execution_id for member in args.executions])
+    for given, first in zip(args.executions, stored, strict=True):
+        if first is not None and tenant_of(first.tags) != tenant_of(given.tags):
+            name = "idempotency key" if is_keyed(flow) else "id"
+            raise errors.IdempotencyConflict(taken_by_other_tenant(name), flow_id=args.flow_id)
+    if _repeats(work, args, flow):
+        return
+    members = tuple(map(with_tenant_toggled, args.executions))
+    if not _repeats(work, msgspec.structs.replace(args, executions=members), flow):
+        raise errors.IdempotencyConflict(flow_id=args.flow_id)
+
+
 def _repeats(work: Work, args: SubmitFlowArgs, flow: Flow) -> bool:
     """Return whether a submission matches the one that has created the flow."""
     inputs = [without_marks(member.input_payload, member.payload_encoding) for member in args.executions]
@@ -193,18 +211,6 @@ def _repeats(work: Work, args: SubmitFlowArgs, flow: Flow) -> bool:
             in (flow.given_sha256, flow.reduced_sha256)
         )
     )
-
-
-def _repeats_for_same_tenants(work: Work, args: SubmitFlowArgs, flow: Flow) -> bool:
-    """Return whether a submission matches the first, except that only one of the two names their tenant."""
-    given = [tenant_of(member.tags) for member in args.executions]
-    if not any(given):
-        return False
-    stored = work.read_all(Execution, [member.execution_id for member in args.executions])
-    if given != [member and tenant_of(member.tags) for member in stored]:
-        return False
-    members = tuple(map(with_naming_reversed, args.executions))
-    return _repeats(work, msgspec.structs.replace(args, executions=members), flow)
 
 
 @rule(CheckFlowArgs, subject=no_subject, reads=lambda args: _read_keys(args.submission), query=True)

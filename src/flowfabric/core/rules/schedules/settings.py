@@ -19,6 +19,7 @@ from flowfabric.contracts.schedules import (
     ScheduleTiming,
     ScheduleUpdated,
 )
+from flowfabric.contracts.tenants import TENANT_TAG, taken_by_other_tenant, tenant_of
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.input_bindings import UNBOUND
 from flowfabric.core.payloads.payload_marks import without_marks, without_value_labels
@@ -59,12 +60,14 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     """Create a schedule, starting with its next scheduled time. Do nothing if an identical one exists.
 
     Raises:
-        ScheduleConflict: the schedule exists with a different definition.
+        ScheduleConflict: the schedule exists with a different definition or tenant.
         BudgetNotFound, QuotaPolicyNotFound: the submission refers to a missing budget or quota policy.
     """
     existing, template = find_schedule(work, args), _template(args, args.submission)
     values = _values(args.timing)
     if existing is not None and not existing.ended:
+        if tenant_of(template_of(work, existing).submission.tags) != tenant_of(args.submission.tags):
+            raise errors.ScheduleConflict(taken_by_other_tenant("schedule name"), name=args.name)
         if not _is_repeated(work, existing, values, args, args.submission):
             raise _conflict(existing)
         _rebind(work, existing, args)
@@ -387,7 +390,9 @@ def _is_same(stored: ScheduleTemplate, template: ScheduleTemplate) -> bool:
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
     """Return a template without uncompared tags and value labels, and with a coded input's digest."""
-    if uncompared := template.submission.uncompared_tags:
+    if template.submission.uncompared_tags:
+        # Format 6 lists an inherited tenant among them.
+        uncompared = {*template.submission.uncompared_tags} - {TENANT_TAG}
         tags = {tag: value for tag, value in template.submission.tags.items() if tag not in uncompared}
         template = replace(template, submission=replace(template.submission, tags=tags, uncompared_tags=()))
     header = coded_header(template.submission.input_payload, template.submission.payload_encoding)
