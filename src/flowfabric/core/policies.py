@@ -102,6 +102,13 @@ def merge_policies(own: ExecutionPolicy | None, handler: ExecutionPolicy | None)
     return replace(own, **absent)
 
 
+def merged_limits(own: dict[str, int], handler: ExecutionPolicy | None) -> dict[str, int]:
+    """Return an execution's cost limits, with its handler's in the other dimensions."""
+    inherited = {} if handler is None else handler.limits or {}
+    limits = [*own.items(), *(item for item in inherited.items() if item[0] not in own)]
+    return dict(limits[:DIMENSIONS_MAX])
+
+
 def with_early_parts(own: ExecutionPolicy | None, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
     """Return a submission's policy, with some unset fields filled in from the handler's policy.
 
@@ -166,9 +173,7 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
         execution.policy = replace(execution.policy, budget_ids=budget_ids[:BUDGETS_PER_EXECUTION_MAX])
         execution.adopts_budgets = False
     if execution.adopts_limits and execution.policy is not None and adopted is not None:
-        limits = [*execution.limits.items()]
-        limits += [item for item in (adopted.limits or {}).items() if item[0] not in execution.limits]
-        execution.policy = replace(execution.policy, limits=dict(limits[:DIMENSIONS_MAX]))
+        execution.policy = replace(execution.policy, limits=merged_limits(execution.limits, adopted))
         execution.adopts_limits = False
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     if had_timeouts or timeouts is None or timeouts.execution_deadline_ms is None:

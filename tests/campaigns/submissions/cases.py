@@ -45,7 +45,7 @@ DRAWS = {
     "tags": lambda chance: {chance.choice(["customer", "team.name"]): f"t{chance.randrange(10**6)}"},
     "policy": lambda chance: ExecutionPolicy(retry_policy=RetryPolicy(max_retries=chance.randint(4, 6))),
     "budgets": lambda chance: chance.sample(BUDGETS, chance.randint(1, 2)),
-    "limits": lambda chance: {"tokens": chance.choice([100, 200])},
+    "limits": lambda chance: {chance.choice(["tokens", "cents"]): chance.choice([100, 200])},
     "quota": lambda chance: chance.choice(QUOTAS),
     "quota_key": lambda chance: f"tenant {chance.randrange(3)}",
     "lock": lambda chance: f"given/{chance.randrange(3)}",

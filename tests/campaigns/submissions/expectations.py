@@ -40,7 +40,8 @@ def after_submission(case, submission):
         "has_deadline": "deadline" in given,
         "overlap": given.get("overlap", "queue"),
     }
-    facts |= {name: options.get(name) for name in ("limits", "quota", "on_failure", "key_window")}
+    facts["limits"] = case.declared.get("limits", {}) | given.get("limits", {}) or None
+    facts |= {name: options.get(name) for name in ("quota", "on_failure", "key_window")}
     return facts | {name: given[name] for name in ("idempotency_key", "creator") if name in given}
 
 

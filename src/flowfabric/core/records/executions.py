@@ -394,7 +394,7 @@ class Execution(Record, rename=SHORT_NAMES):
     Only a caller that is not restricted to one namespace can attach such budgets.
     """
     adopts_limits: bool = False
-    """Whether the handler's cost limits still have to be added to those that a replay has set."""
+    """Whether the handler's cost limits still have to be added to those of a submission or a replay."""
     adopts_budgets: bool = False
     """Whether the budgets in the handler's policy still have to be added to the execution.
 

@@ -32,7 +32,7 @@ from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.declared_inputs import declared_signature, input_of, require_fitting_input
 from flowfabric.core.payloads.input_bindings import corrected_binding, fill_alike
 from flowfabric.core.payloads.key_templates import fill_declared
-from flowfabric.core.policies import merge_policies
+from flowfabric.core.policies import merged_limits
 from flowfabric.core.records import Execution, LockUse, Payload
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import merge_tags
@@ -246,6 +246,7 @@ def apply_options(work: Work, execution: Execution, submission: CreateExecutionA
     had_limits, version = bool(execution.limits), execution.version
     execution.lane_id, execution.priority, execution.policy = new.lane_id, new.priority, new.policy
     execution.shared_budget_ids, execution.adopts_budgets = new.shared_budget_ids, False
+    execution.adopts_limits = new.adopts_limits
     execution.required_capabilities, execution.requirement = new.required_capabilities, new.requirement
     execution.set_version(version)
     execution.deadline_at, execution.submitted_deadline_at = new.deadline_at, new.submitted_deadline_at
@@ -254,8 +255,8 @@ def apply_options(work: Work, execution: Execution, submission: CreateExecutionA
     if had_limits or execution.limits:
         # The cost record needs the handler's limits now, because a claim adds them only to the policy.
         declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
-        policy = merge_policies(new.policy, declarations[0].policy if declarations else None)
-        change_limits(work, execution, {} if policy is None else policy.limits or {})
+        declared = declarations[0].policy if declarations else None
+        change_limits(work, execution, merged_limits(new.limits, declared))
     remove_blocker(execution, BlockerKind.TIME)
     for blocker in () if version else new.blockers:
         add_blocker(execution, blocker)

@@ -252,7 +252,7 @@ def _correct(
         use = replace(use, revision=None if is_trusted else relied_revision(execution, use))
         execution.lock, execution.forked_lock = (None, use) if execution.lock is None else (use, None)
     if args.limits:
-        # Only a claim adds the handler's limits, and only to a policy that has none.
+        # Only a claim adds the handler's limits.
         if not execution.lease_epoch and (execution.policy is None or execution.policy.limits is None):
             execution.adopts_limits = True
         change_limits(work, execution, args.limits)

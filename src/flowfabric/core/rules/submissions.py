@@ -267,6 +267,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         payload_encoding=args.payload_encoding,
         input_sha256=hashlib.sha256(args.input_payload).digest(),
         policy=policy,
+        adopts_limits=policy is not None and policy.limits is not None,
         required_capabilities=(handler_for(args.execution_kind), *capabilities),
         requirement=requirement_of(capabilities),
         tags=args.tags,
