@@ -218,7 +218,7 @@ def starts(ff, sim):
 async def test_a_key_keeps_its_window_while_its_rate_is_lifted(ff, starts):
     quota = await ff.create_quota("q", max_requests=10, per=3_600)
     assert await starts(10, "a") == 10
-    await quota.change_limits(max_requests=0)
+    await quota.change_limits(max_requests=None)
     assert await starts(1, "a") == 1
     await quota.remove_overrides()
     assert await starts(5, "a") == 0

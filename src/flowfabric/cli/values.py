@@ -138,6 +138,11 @@ def positive(text: str) -> int:
     return whole(text, 1)
 
 
+def limit(text: str) -> int | None:
+    """Parse a limit of a budget or a quota: a whole number, or ``none`` for no limit."""
+    return None if text.lower() == "none" else whole(text)
+
+
 def tag(text: str) -> tuple[str, str]:
     """Parse a ``key=value`` tag.
 

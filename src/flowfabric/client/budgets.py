@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from datetime import timedelta
 from enum import StrEnum
+from types import EllipsisType
 from typing import TypeAlias, cast
 
 from flowfabric import errors
@@ -35,6 +36,7 @@ from flowfabric.contracts.quotas import (
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
 )
+from flowfabric.contracts.zero_limits import zeros_among
 from flowfabric.util.arguments import amounts, milliseconds, refusal, require
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.engine.layers import EntryPoint
@@ -230,6 +232,8 @@ class Quota:
     async def limits(self) -> QuotaPolicyLimits:
         """Return the policy's current limits, its overrides, and the number of runs that hold a slot.
 
+        A limit is None if there is none.
+
         Raises:
             QuotaPolicyNotFound: the policy does not exist.
         """
@@ -238,24 +242,24 @@ class Quota:
         )
         if policy is None:
             raise errors.QuotaPolicyNotFound(name=self.name)
-        return policy
+        return policy.stated()
 
     async def change_limits(
         self,
         *,
         per: timedelta | float | None = None,
-        max_requests: int | None = None,
-        max_concurrent: int | None = None,
+        max_requests: int | EllipsisType | None = ...,
+        max_concurrent: int | EllipsisType | None = ...,
         reason: str = "",
     ) -> None:
         """Override the given limits of the policy, for all its quota keys.
 
-        Running handlers are not stopped.
+        A limit of 0 lets no run start or resume. Running handlers are not stopped.
 
         Args:
             per: the length of the rate limit's sliding window, in seconds or as a timedelta.
-            max_requests: the maximum number of claims per window; 0 for no limit.
-            max_concurrent: the maximum number of concurrent runs; 0 for no limit.
+            max_requests: the maximum number of claims per window; None for no limit.
+            max_concurrent: the maximum number of concurrent runs; None for no limit.
             reason: the reason to record in the operator log.
 
         Raises:
@@ -263,13 +267,8 @@ class Quota:
             InvalidQuotaSpec: a limit or the window is invalid.
         """
         window_ms = milliseconds(per, "per")
-        command = ChangeQuotaLimitsArgs(
-            quota_policy_id=self.quota_policy_id,
-            window_seconds=None if window_ms is None else _whole_seconds(window_ms),
-            max_requests_per_window=max_requests,
-            max_concurrent=max_concurrent,
-            reason=reason,
-        )
+        window_seconds = None if window_ms is None else _whole_seconds(window_ms)
+        command = quota_change(self.quota_policy_id, window_seconds, max_requests, max_concurrent, reason)
         await self._engine.execute(command, namespace=self._namespace)
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
@@ -296,7 +295,7 @@ class Quota:
 
 
 def quota_creation(
-    name: str, namespace: str, *, window_ms: int, max_requests: int, max_concurrent: int
+    name: str, namespace: str, *, window_ms: int, max_requests: int | None, max_concurrent: int | None
 ) -> CreateQuotaPolicyArgs:
     """Return the command that creates a quota policy.
 
@@ -310,8 +309,29 @@ def quota_creation(
         namespace=namespace,
         name="" if name == policy_id else name,
         window_seconds=_whole_seconds(window_ms),
-        max_requests_per_window=max_requests,
-        max_concurrent=max_concurrent,
+        max_requests_per_window=0 if max_requests is None else max_requests,
+        max_concurrent=0 if max_concurrent is None else max_concurrent,
+        zero_limits=zeros_among({"max_requests": max_requests, "max_concurrent": max_concurrent}),
+    )
+
+
+def quota_change(
+    quota_policy_id: str,
+    window_seconds: int | None,
+    max_requests: int | EllipsisType | None,
+    max_concurrent: int | EllipsisType | None,
+    reason: str,
+) -> ChangeQuotaLimitsArgs:
+    """Return the command that changes a quota policy's limits, except those that are given as ``...``."""
+    stated = {"max_requests": max_requests, "max_concurrent": max_concurrent}
+    numbers = {name: 0 if limit is None else limit for name, limit in stated.items() if limit is not ...}
+    return ChangeQuotaLimitsArgs(
+        quota_policy_id=quota_policy_id,
+        window_seconds=window_seconds,
+        max_requests_per_window=numbers.get("max_requests"),
+        max_concurrent=numbers.get("max_concurrent"),
+        zero_limits=zeros_among(stated),
+        reason=reason,
     )
 
 

@@ -11,6 +11,7 @@ from msgspec import Meta
 from flowfabric.contracts.base import Outcome, Value
 from flowfabric.contracts.ids import OptionalName, Text, TimestampMs
 from flowfabric.contracts.limits import DIMENSIONS_MAX
+from flowfabric.contracts.zero_limits import shown_setting
 
 SettingValue: TypeAlias = int | str
 SettingNames: TypeAlias = Annotated[tuple[Text, ...], Meta(max_length=2 * DIMENSIONS_MAX)]
@@ -21,15 +22,26 @@ class Override(Value):
 
     setting: str
     value: SettingValue
+    """The operator's value. For a limit, 0 stands for no limit, and ``"nothing"`` for a limit of 0."""
     declared: SettingValue | None
     """The value that applies once the override is removed; None if the setting is not declared."""
     changed_at: TimestampMs
     actor: str = ""
     reason: str = ""
 
+    @property
+    def shown_value(self) -> SettingValue:
+        """The operator's value as people read it."""
+        return shown_setting(self.setting, self.value)
+
+    @property
+    def shown_declared(self) -> SettingValue:
+        """The value that applies once the override is removed, as people read it."""
+        return shown_setting(self.setting, self.declared or 0)
+
     def __str__(self) -> str:
-        declared = "not declared" if self.declared is None else f"declared: {self.declared}"
-        return f"{self.setting} = {self.value} ({declared})"
+        declared = "not declared" if self.declared is None else f"declared: {self.shown_declared}"
+        return f"{self.setting} = {self.shown_value} ({declared})"
 
 
 class Declarer(Value):

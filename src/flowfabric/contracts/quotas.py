@@ -1,8 +1,9 @@
 """Quota policies, which limit the rate of claims in a sliding window and the number of concurrent claims."""
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Self, TypeAlias
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.counts import CappedCount
@@ -25,6 +26,7 @@ from flowfabric.contracts.limits import (
     QUOTA_WINDOW_S_MAX,
 )
 from flowfabric.contracts.overrides import Declared, Declarer, Override, OverridesRemoved, SettingNames
+from flowfabric.contracts.zero_limits import stated_limit
 from flowfabric.errors import InvalidQuotaSpec
 
 JitterMs: TypeAlias = Annotated[int, Meta(ge=0, le=QUOTA_JITTER_MS_MAX)]
@@ -46,7 +48,7 @@ CreateQuotaPolicyResult: TypeAlias = QuotaPolicyCreated | QuotaPolicyExists
 
 
 class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
-    """Create a quota policy. A limit of 0 means unlimited.
+    """Create a quota policy. A limit of 0 means unlimited, unless ``zero_limits`` names it.
 
     A named policy must use the id ``quota_policy_id_of(namespace, name)``.
     """
@@ -67,6 +69,8 @@ class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
 
     The server sets this flag if the caller's API token is not permitted to create quota policies.
     """
+    zero_limits: SettingNames = ()
+    """Those of ``max_requests`` and ``max_concurrent`` whose 0 allows nothing, instead of being no limit."""
 
     def validate(self) -> None:
         """Validate the rate limit and the length of its window."""
@@ -90,6 +94,8 @@ class QuotaLimitsChanged(Outcome, tag="Changed"):
     window_seconds: Amount
     max_requests_per_window: Amount
     max_concurrent: Amount
+    zero_limits: SettingNames = ()
+    """Those of ``max_requests`` and ``max_concurrent`` whose 0 allows nothing, instead of being no limit."""
 
 
 class ChangeQuotaLimitsArgs(Command[QuotaLimitsChanged]):
@@ -100,6 +106,8 @@ class ChangeQuotaLimitsArgs(Command[QuotaLimitsChanged]):
     max_requests_per_window: Amount | None = None
     max_concurrent: Amount | None = None
     reason: Text = ""
+    zero_limits: SettingNames = ()
+    """Those of ``max_requests`` and ``max_concurrent`` whose 0 allows nothing, instead of being no limit."""
 
 
 class RemoveQuotaOverridesArgs(Command[OverridesRemoved]):
@@ -115,12 +123,12 @@ class RemoveQuotaOverridesArgs(Command[OverridesRemoved]):
 
 
 class QuotaPolicyLimits(Value):
-    """A quota policy's limits and current usage."""
+    """A quota policy's limits and current usage. A limit is None only in the form that ``stated`` returns."""
 
     quota_policy_id: QuotaPolicyId
     window_seconds: Amount
-    max_requests_per_window: Amount
-    max_concurrent: Amount
+    max_requests_per_window: Amount | None
+    max_concurrent: Amount | None
     active: Amount
     """The number of executions that currently hold a quota slot."""
     name: str = ""
@@ -129,11 +137,23 @@ class QuotaPolicyLimits(Value):
     """The time at which the rate limit will allow another claim, or None if it allows one now."""
     namespace: str = ""
     overrides: tuple[Override, ...] = ()
+    zero_limits: SettingNames = ()
+    """Those of ``max_requests`` and ``max_concurrent`` whose 0 allows nothing, instead of being no limit."""
+
+    def stated(self) -> Self:
+        """Return the limits as users state them: None for no limit, and 0 if one allows nothing."""
+        return replace(
+            self,
+            max_requests_per_window=stated_limit(
+                self.max_requests_per_window, "max_requests", self.zero_limits
+            ),
+            max_concurrent=stated_limit(self.max_concurrent, "max_concurrent", self.zero_limits),
+        )
 
     @property
     def unlimited(self) -> bool:
         """Whether the policy has neither a rate limit nor a concurrency limit."""
-        return not (self.max_requests_per_window or self.max_concurrent)
+        return not (self.max_requests_per_window or self.max_concurrent or self.zero_limits)
 
 
 class ReadQuotaPolicyLimitsArgs(Command[QuotaPolicyLimits | None]):

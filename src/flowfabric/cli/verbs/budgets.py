@@ -240,8 +240,8 @@ async def _limit_quota(arguments: Namespace) -> int:
         quota = Quota(engine, arguments.namespace, arguments.name)
         await quota.change_limits(
             per=arguments.per / 1_000 if "--per" in flags else None,
-            max_requests=arguments.requests if "--requests" in flags else None,
-            max_concurrent=arguments.concurrent if "--concurrent" in flags else None,
+            max_requests=arguments.requests if "--requests" in flags else ...,
+            max_concurrent=arguments.concurrent if "--concurrent" in flags else ...,
             reason=arguments.reason,
         )
         limits = await quota.limits()
@@ -251,13 +251,15 @@ async def _limit_quota(arguments: Namespace) -> int:
 async def _list_quotas(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         quotas = [
-            quota async for page in pages(engine, ListQuotaPoliciesArgs(), "cursor") for quota in page.quotas
+            quota.stated()
+            async for page in pages(engine, ListQuotaPoliciesArgs(), "cursor")
+            for quota in page.quotas
         ]
     rows = [
         [
             quota.name or quota.quota_policy_id,
             _rate(quota),
-            quota.max_concurrent or "no limit",
+            _at_once(quota),
             overridden_settings(quota.overrides),
         ]
         for quota in quotas
@@ -268,7 +270,11 @@ async def _list_quotas(arguments: Namespace) -> int:
 
 def _rate(limits: QuotaPolicyLimits) -> str:
     requests = limits.max_requests_per_window
-    return f"{requests} in {limits.window_seconds} s" if requests else "no limit"
+    return "no limit" if requests is None else f"{requests} in {limits.window_seconds} s"
+
+
+def _at_once(limits: QuotaPolicyLimits) -> int | str:
+    return "no limit" if limits.max_concurrent is None else limits.max_concurrent
 
 
 async def _show_quota(arguments: Namespace) -> int:
@@ -280,7 +286,7 @@ async def _show_quota(arguments: Namespace) -> int:
         ("name", limits.name or limits.quota_policy_id),
         ("id", limits.quota_policy_id),
         ("rate", _rate(limits)),
-        ("at once", limits.max_concurrent or "no limit"),
+        ("at once", _at_once(limits)),
         ("running", limits.active),
         ("waiting", f"{use.waiting.count}{'' if use.waiting.exact else '+'}"),
         *override_fields(limits.overrides),

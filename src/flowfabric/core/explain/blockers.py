@@ -140,11 +140,13 @@ def _by_quota(facts: Facts, blocker: Blocker) -> Reason:
 
 def _key_usage(facts: Facts, quota: QuotaPolicyLimits) -> str:
     key, seconds = f"The key {facts.execution.quota_key!r}", quota.window_seconds
+    if quota.zero_limits:
+        return "It has a limit of 0, which allows no run."
     if (next_at := quota.window_full_until) is not None and facts.execution.counts_in_window:
         window = _WINDOWS.get(seconds) or f"in {duration_words(seconds * 1_000)}"
-        limit = counted(quota.max_requests_per_window, "start")
+        limit = counted(quota.max_requests_per_window or 0, "start")
         return f"{key} has used its {limit} {window}. The next is free {facts.soon(next_at)}."
-    if 0 < quota.max_concurrent <= quota.active:
+    if quota.max_concurrent and quota.max_concurrent <= quota.active:
         return f"{key} has {counted(quota.active, 'run')} in progress, and may have {quota.max_concurrent:,}."
     return f"{key} has earlier runs, which come first."
 

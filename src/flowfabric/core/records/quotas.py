@@ -35,6 +35,8 @@ class QuotaPolicy(Record):
     """The maximum number of admissions per window, or 0 for no limit."""
     concurrent_max: int
     """The maximum number of concurrent admissions, or 0 for no limit."""
+    zero_limits: tuple[str, ...] = ()
+    """The limits whose 0 allows nothing. With any, no execution is admitted."""
     name: str = ""
     quota_key: str = ""
     """The quota key that this record limits, if the record is a per-key copy of a policy.

@@ -57,7 +57,13 @@ from flowfabric.core.rules.budgets.promises import next_check_at
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
-from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room, joins_backlog
+from flowfabric.core.rules.quotas.manage import (
+    gather_quota,
+    has_concurrency_room,
+    has_room,
+    joins_backlog,
+    open_slots,
+)
 from flowfabric.core.rules.quotas.windows import window_frees_at
 from flowfabric.core.rules.shared.transitions import add_blocker, mark_transition, remove_blocker
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
@@ -217,7 +223,8 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
         )
     details = {"quota_policy_id": quota_id, "name": quota.name, **keyed}
     if not (has_concurrency_room(quota) and quota.requests_max):
-        raise errors.ConcurrencyLimitExceeded(**details, concurrent_max=quota.concurrent_max)
+        limit = 0 if quota.zero_limits else quota.concurrent_max
+        raise errors.ConcurrencyLimitExceeded(**details, concurrent_max=limit)
     frees_at = window_frees_at(work, quota)
     raise errors.RateLimitExceeded(
         **details, requests_max=quota.requests_max, retry_after_ms=max(frees_at - work.now, 0)
@@ -285,7 +292,8 @@ def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str
     if isinstance(refusal, errors.BudgetExceeded):
         return f"{named}: the hard limit of {refusal.details['dimension']} is reached"
     if isinstance(refusal, errors.ConcurrencyLimitExceeded):
-        return f"{named}: {refusal.details['concurrent_max']} are running"
+        limit = refusal.details["concurrent_max"]
+        return f"{named}: {limit} are running" if limit else f"{named}: a limit of 0 allows no run"
     return f"{named}: {refusal.details['requests_max']} in one window"
 
 
@@ -394,9 +402,8 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
         return RoomLeft(room=0, wake_count=0, waiting=False, due=False)
-    quota, capacity = gather_quota(work, quota), args.page
-    if quota.concurrent_max:
-        capacity = min(capacity, max(0, quota.concurrent_max - quota.active))
+    quota = gather_quota(work, quota)
+    capacity = min(args.page, open_slots(quota))
     room_to_resume = capacity if quota.copy_of else None
     if quota.requests_max:
         capacity = min(capacity, quota.requests_max)

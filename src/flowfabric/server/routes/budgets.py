@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import asdict
 from starlette.responses import Response
 
-from flowfabric.client.budgets import limits_change
+from flowfabric.client.budgets import limits_change, quota_change
 from flowfabric.contracts.budgets import (
     AmountByDimension,
     BudgetCreated,
@@ -25,7 +25,6 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import Amount, DurationMs, Text
 from flowfabric.contracts.overrides import OverridesRemoved, SettingNames
 from flowfabric.contracts.quotas import (
-    ChangeQuotaLimitsArgs,
     CreateQuotaPolicyArgs,
     QuotaLimitsChanged,
     QuotaPolicyCreated,
@@ -56,11 +55,11 @@ class BudgetHold(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class QuotaLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """New limits for a quota policy. 0 means no limit."""
+    """New limits for a quota policy. 0 allows nothing, and null means no limit."""
 
     window_seconds: Amount | None = None
-    max_requests_per_window: Amount | None = None
-    max_concurrent: Amount | None = None
+    max_requests_per_window: Amount | msgspec.UnsetType | None = msgspec.UNSET
+    max_concurrent: Amount | msgspec.UnsetType | None = msgspec.UNSET
     reason: Text = ""
 
 
@@ -153,9 +152,10 @@ async def create_quota_policy(request: ApiRequest) -> Response:
 async def change_quota_limits(request: ApiRequest) -> Response:
     """Override a quota policy's limits. Limits that are not named stay unchanged."""
     policy_id, limits = request.path_id("quota_policy_id"), await request.document(QuotaLimits)
-    return request.respond(
-        await request.execute(ChangeQuotaLimitsArgs(quota_policy_id=policy_id, **asdict(limits)))
-    )
+    given = limits.max_requests_per_window, limits.max_concurrent
+    requests, concurrent = (... if limit is msgspec.UNSET else limit for limit in given)
+    change = quota_change(policy_id, limits.window_seconds, requests, concurrent, limits.reason)
+    return request.respond(await request.execute(change))
 
 
 @plain_route(

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 from collections.abc import Mapping, Sequence
+from types import EllipsisType
 from typing import Final
 
 from msgspec.structs import replace
@@ -115,18 +116,21 @@ class PayloadForm(FieldSet):
             InvalidForm({WHOLE: "expected Base64"}).report()
 
 
-def edited_limit(request: PageRequest, name: str, label: str, current: int) -> int | None:
-    """Return the limit that was typed into the form's field ``name``, or None if it was not edited.
+def edited_limit(
+    request: PageRequest, name: str, label: str, current: int | None
+) -> int | EllipsisType | None:
+    """Return the limit in the form's field ``name``: None if it is empty, or ``...`` if it was not edited.
 
     The field is compared with the value that the form showed, which somebody else may have changed since.
 
     Raises:
         Refused: the text is not a valid limit. The message begins with ``label``.
     """
-    if name not in request.form and any(field.startswith("shown.") for field in request.form):
-        return None
+    if name not in request.form:
+        return ...
     try:
-        limit = parse_limit(request.form.get(name, ""))
+        limit = parse_limit(request.form[name]) if request.form[name].strip() else None
     except ValueError as error:
         raise refused(400, f"{label}: {error}.") from None
-    return None if str(limit) == request.form.get(f"shown.{name}", str(current)) else limit
+    typed, present = ("" if number is None else str(number) for number in (limit, current))
+    return ... if typed == request.form.get(f"shown.{name}", present) else limit

@@ -20,7 +20,7 @@ def removal_dialog(
     """
     setting = request.query("setting")
     effects = [
-        f"The setting {override.setting} changes from {override.value} to {override.declared or 0}."
+        f"The setting {override.setting} changes from {override.shown_value} to {override.shown_declared}."
         for override in overrides
         if setting in (None, override.setting)
     ]

@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from flowfabric.client.budgets import quota_change
 from flowfabric.contracts.quotas import (
-    ChangeQuotaLimitsArgs,
     ListQuotaKeysArgs,
     QuotaKeys,
     QuotaPoliciesPage,
@@ -38,20 +38,21 @@ async def change_quota_limits(request: PageRequest) -> Dialog:
     name = quota.name or quota.quota_policy_id
 
     async def act(reason: str) -> FlashMessage:
-        limits = {
-            field: edited_limit(request, field, label, getattr(quota, field))
-            for field, label in LIMITS.items()
-        }
-        if all(limit is None for limit in limits.values()):
+        concurrent, requests, window = (
+            edited_limit(request, field, label, getattr(quota, field)) for field, label in LIMITS.items()
+        )
+        if concurrent is requests is window is ...:
             return FlashMessage(f"No limit of {name} was changed.")
+        window_seconds = None if window is ... else window or 0
         await request.execute(
-            ChangeQuotaLimitsArgs(quota_policy_id=quota.quota_policy_id, reason=reason, **limits)
+            quota_change(quota.quota_policy_id, window_seconds, requests, concurrent, reason)
         )
         return FlashMessage(f"Changed the limits of {name}.")
 
     return Dialog(
         title=f"Change the limits of {name}",
-        text="Waiting runs start once the limits allow; those in progress continue. 0 means no limit.",
+        text="Waiting runs start once the limits allow; those in progress continue. "
+        "0 allows nothing, and an empty field means no limit.",
         button="Change the limits",
         act=act,
         template="quota_dialog",
@@ -68,4 +69,6 @@ async def remove_quota_overrides(request: PageRequest) -> Dialog:
 
 
 async def _read_quota(request: PageRequest) -> QuotaPolicyLimits:
-    return await request.read(ReadQuotaPolicyLimitsArgs(quota_policy_id=request.path_id("quota_policy_id")))
+    query = ReadQuotaPolicyLimitsArgs(quota_policy_id=request.path_id("quota_policy_id"))
+    quota: QuotaPolicyLimits = await request.read(query)
+    return quota.stated()

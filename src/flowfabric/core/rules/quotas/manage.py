@@ -149,6 +149,7 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
         window_seconds=quota.window_ms // 1_000,
         max_requests_per_window=quota.requests_max,
         max_concurrent=quota.concurrent_max,
+        zero_limits=quota.zero_limits,
         active=read_total(work, quota).active,
         created_at=quota.created_at,
         namespace=quota.namespace,
@@ -161,8 +162,13 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
 
 
 def has_concurrency_room(quota: QuotaPolicy) -> bool:
-    """Return whether the quota's concurrency limit allows another admission."""
-    return not quota.concurrent_max or quota.active < quota.concurrent_max
+    """Return whether the quota has a slot for another admission."""
+    return open_slots(quota) > 0
+
+
+def open_slots(quota: QuotaPolicy) -> int:
+    """Return how many more admissions may be active. A quota with a limit of 0 has no slots."""
+    return 0 if quota.zero_limits else max(0, (quota.concurrent_max or SAFE_INTEGER_MAX) - quota.active)
 
 
 def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
@@ -210,7 +216,7 @@ def gather_quota(work: Work, quota: QuotaPolicy) -> QuotaPolicy:
 
 def free_slots(quota: QuotaPolicy) -> int:
     """Return how many more admissions can be active at once without filling the quota."""
-    return (quota.concurrent_max or SAFE_INTEGER_MAX) - quota.active - 1
+    return open_slots(quota) - 1
 
 
 def _split_quota(work: Work, quota: QuotaPolicy) -> None:
@@ -342,6 +348,7 @@ def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
         window_ms=policy.window_ms,
         requests_max=policy.requests_max,
         concurrent_max=policy.concurrent_max,
+        zero_limits=policy.zero_limits,
         quota_key=args.quota_key or "",
         copy_of=policy.quota_policy_id,
         limits_revision=policy.limits_revision,

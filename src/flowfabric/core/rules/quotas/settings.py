@@ -24,6 +24,7 @@ from flowfabric.contracts.quotas import (
     RemoveQuotaOverridesArgs,
     require_valid_rate,
 )
+from flowfabric.contracts.zero_limits import setting_numbers, setting_values, shown_setting
 from flowfabric.core.commands import Settled, SettleQuotaKeysArgs, UpdateQuotaKeyArgs
 from flowfabric.core.records import QuotaPolicy, Settings, key_for, quota_identity
 from flowfabric.core.registry import no_subject, rule
@@ -31,7 +32,7 @@ from flowfabric.core.rules.quotas.manage import gather_quota, get_quota, quota_s
 from flowfabric.core.rules.quotas.windows import resize_window
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
-from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts, log_action
+from flowfabric.core.rules.shared.operator_log import creation_denied, log_action
 lazy from flowfabric.core.work import Work
 
 SETTINGS: Final = ("window_seconds", "max_requests", "max_concurrent")
@@ -51,7 +52,7 @@ def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaP
         QuotaPolicyConflict: a policy with this id exists with different limits.
     """
     namespace, existing = _find_own(work, args)
-    values = _values(args.window_seconds, args.max_requests_per_window, args.max_concurrent)
+    values = _given_values(args)
     if existing is not None:
         if _settings_of(existing).declared != values:
             raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
@@ -67,12 +68,14 @@ def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaP
         window_ms=args.window_seconds * 1_000,
         requests_max=args.max_requests_per_window,
         concurrent_max=args.max_concurrent,
+        zero_limits=setting_numbers(values)[1],
         waking_at=work.now,
         settings=overrides.new_settings(values, overrides.digest_of(values)),
     )
     work.add(quota)
-    limits = format_amounts({"requests_max": quota.requests_max, "concurrent_max": quota.concurrent_max})
-    _log(work, quota, "quota_policy_created", new=limits, window_ms=quota.window_ms)
+    limits = {"concurrent_max": "max_concurrent", "requests_max": "max_requests"}
+    new = " ".join(f"{label}={shown_setting(name, values[name])}" for label, name in limits.items())
+    _log(work, quota, "quota_policy_created", new=new, window_ms=quota.window_ms)
     return QuotaPolicyCreated(quota_policy_id=args.quota_policy_id)
 
 
@@ -90,7 +93,7 @@ def declare_quota_policy(work: Work, args: DeclareQuotaPolicyArgs) -> Declared:
         create_quota_policy(work, request)
         return Declared(changed=True)
     before = _settings_of(quota)
-    values = _values(request.window_seconds, request.max_requests_per_window, request.max_concurrent)
+    values = _given_values(request)
     if request.existing_only:
         return Declared(changed=False, is_accepted=before.declared == values, overrides=before.overrides)
     after = overrides.declare(
@@ -116,19 +119,18 @@ def change_quota_limits(work: Work, args: ChangeQuotaLimitsArgs) -> QuotaLimitsC
     """
     quota = _require_policy(work, args.quota_policy_id)
     before = _settings_of(quota)
-    requested = zip(
-        SETTINGS, (args.window_seconds, args.max_requests_per_window, args.max_concurrent), strict=True
-    )
-    changes = {setting: value for setting, value in requested if value is not None}
-    after = overrides.override(work, before, changes, args.reason)
-    window_seconds, requests, concurrent = (int(after.in_force[setting]) for setting in SETTINGS)
+    after = overrides.override(work, before, _given_values(args), args.reason)
+    window_seconds, requests, concurrent, zero_limits = _limits_of(after)
     require_valid_rate(window_seconds, requests)
     if after != before:
         _apply(work, work.edit(quota), after)
         change = overrides.differences(before.in_force, after.in_force)
         _log(work, quota, "quota_limits_changed", **change, reason=args.reason)
     return QuotaLimitsChanged(
-        window_seconds=window_seconds, max_requests_per_window=requests, max_concurrent=concurrent
+        window_seconds=window_seconds,
+        max_requests_per_window=requests,
+        max_concurrent=concurrent,
+        zero_limits=zero_limits,
     )
 
 
@@ -172,6 +174,7 @@ def update_quota_key(work: Work, args: UpdateQuotaKeyArgs) -> Settled:
     if copy.forget_at is not None:
         copy.forget_at += max(0, policy.window_ms - copy.window_ms)
     _set_limits(work, copy, policy.window_ms, policy.requests_max, policy.concurrent_max)
+    copy.zero_limits = policy.zero_limits
     copy.limits_revision = policy.limits_revision
     return Settled(action="updated")
 
@@ -217,8 +220,19 @@ def _require_policy(work: Work, quota_policy_id: str) -> QuotaPolicy:
     return quota
 
 
-def _values(window_seconds: int, requests: int, concurrent: int) -> dict[str, SettingValue]:
-    return dict(zip(SETTINGS, (window_seconds, requests, concurrent), strict=True))
+def _given_values(args: CreateQuotaPolicyArgs | ChangeQuotaLimitsArgs) -> dict[str, SettingValue]:
+    """Return the settings that a command gives a value."""
+    given = zip(
+        SETTINGS, (args.window_seconds, args.max_requests_per_window, args.max_concurrent), strict=True
+    )
+    return setting_values({name: number for name, number in given if number is not None}, args.zero_limits)
+
+
+def _limits_of(settings: Settings) -> tuple[int, int, int, tuple[str, ...]]:
+    """Return the numbers of ``SETTINGS`` that are in force, and the ``zero_limits``."""
+    numbers, zero_limits = setting_numbers(settings.in_force)
+    window_seconds = int(settings.in_force["window_seconds"])
+    return window_seconds, numbers["max_requests"], numbers["max_concurrent"], zero_limits
 
 
 def _settings_of(quota: QuotaPolicy) -> Settings:
@@ -227,19 +241,20 @@ def _settings_of(quota: QuotaPolicy) -> Settings:
     Store formats 1 and 2 had no overrides, so a policy stored in them is treated as declaring its current
     limits.
     """
-    return quota.settings or Settings(
-        declared=_values(quota.window_ms // 1_000, quota.requests_max, quota.concurrent_max)
-    )
+    numbers = quota.window_ms // 1_000, quota.requests_max, quota.concurrent_max
+    return quota.settings or Settings(declared=dict(zip(SETTINGS, numbers, strict=True)))
 
 
 def _apply(work: Work, quota: QuotaPolicy, settings: Settings) -> None:
     """Store the settings and apply their limits. ``quota`` must be an editable copy."""
     quota.settings = settings
-    window_seconds, requests, concurrent = (int(settings.in_force[setting]) for setting in SETTINGS)
+    window_seconds, requests, concurrent, zero_limits = _limits_of(settings)
     # If the request limit is overridden and the declaration has no window, keep the current window.
     window_ms = window_seconds * 1_000 or (quota.window_ms if requests else 0)
-    if (window_ms, requests, concurrent) != (quota.window_ms, quota.requests_max, quota.concurrent_max):
+    before = quota.window_ms, quota.requests_max, quota.concurrent_max, quota.zero_limits
+    if (window_ms, requests, concurrent, zero_limits) != before:
         _set_limits(work, quota, window_ms, requests, concurrent)
+        quota.zero_limits = zero_limits
         quota.limits_revision += 1
         quota.keys_due_at, quota.is_first_key_pass = work.now, True
 

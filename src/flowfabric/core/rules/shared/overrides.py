@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.overrides import Declarer, Override, SettingValue
+from flowfabric.contracts.zero_limits import shown_setting
 from flowfabric.core.digests import content_digest
 from flowfabric.core.records import Record, Settings, WorkerRegistration, worker_identity
 lazy from flowfabric.core.work import Work
@@ -152,7 +153,7 @@ def differences(
     """
     names = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
     return {
-        side: " ".join(f"{name}={values[name]}" for name in names if name in values)
+        side: " ".join(f"{name}={shown_setting(name, values[name])}" for name in names if name in values)
         for side, values in (("old", before), ("new", after))
     }
 
