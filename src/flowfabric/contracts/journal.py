@@ -30,7 +30,7 @@ from flowfabric.contracts.limits import (
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
-JOURNAL_FORMAT: Final = 6
+JOURNAL_FORMAT: Final = 7
 """The format of the journals that this release begins. Compare a journal's format with a fixed one only."""
 FORMAT_3: Final = 3
 """The journal format that introduced the current branch names, start times of steps, and named arguments."""
@@ -40,6 +40,8 @@ FORMAT_5: Final = 5
 """The journal format in which a retry matches a failed attempt's records by their values."""
 FORMAT_6: Final = 6
 """The journal format that introduced shielded steps."""
+FORMAT_7: Final = 7
+"""The journal format that introduced the hold-backs for varying questions and unenforceable schemas."""
 EDITION: Final = 2
 """The rules that this release applies to the handlers of the runs that it begins. Up to 0.2.0, they were 1.
 

@@ -426,4 +426,4 @@ async def test_a_run_of_format_5_has_the_current_format_after_a_restart(ff, sim,
         found = [*seen, task._runtime.claim.journal_format]
         return found if seen else await task.restart(found)
 
-    assert await (await ff.submit(formats, [])).result() == [5, 6]
+    assert await (await ff.submit(formats, [])).result() == [5, 7]
