@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.core.payloads.payload_marks import without_class_tags
-from flowfabric.core.payloads.payload_schemas import payload_misfit
+from flowfabric.core.payloads.payload_schemas import input_misfit
 from flowfabric.server.forms.numbers import parse_number, require_unambiguous
 from flowfabric.server.forms.schemas import NULL, Limits, Schema, resolve
 from flowfabric.util.json_members import repeated_member
@@ -255,7 +255,7 @@ def _misfit(schema: Schema, value: str) -> str | None:
     limits = Limits(**{name: getattr(schema, name) for name in Limits.__struct_fields__})
     if limits.format == "decimal" and not value.startswith('"'):
         limits = replace(limits, type="number")
-    problem = payload_misfit(msgspec.json.encode(limits).decode(), value.encode(), "json")
+    problem = input_misfit(msgspec.json.encode(limits).decode(), value.encode(), "json")
     return problem and problem.removeprefix("$: ").removesuffix(".0")
 
 
