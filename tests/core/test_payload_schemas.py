@@ -228,25 +228,9 @@ def test_a_keyword_counts_wherever_it_stands(schema, value, misfit, caplog):
     assert not caplog.text
 
 
-async def test_a_wait_warns_of_the_keywords_that_are_not_checked(ff, sim, caplog):
-    code = {"type": "string", "pattern": "^a", "format": "email", "title": "Code", "x-widget": "wide"}
-    schema = {"properties": {"not": code}, "patternProperties": {"^b": {}}, "additionalProperties": False}
-
-    @ff.handler
-    async def asking(task: Task) -> Any:
-        return (await task.wait_for_signal("code", schema=schema)).payload
-
-    run = await ff.submit(asking)
-    await sim.settle()
-    await run.signal("code", {"b": 1})
-    assert await run.result() == {"b": 1}
-    assert caplog.text.count("schema= does not support format: email, pattern, patternProperties:") == 1
-
-
-def test_a_reference_without_a_target_is_warned_of_and_the_rest_is_still_checked(caplog):
+def test_beside_a_reference_without_a_target_the_rest_is_still_checked():
     schema = stated_schema({"properties": {"a": {"$ref": "#/$defs/gone"}, "b": {"maximum": 0}}})
     assert payload_misfit(schema, b'{"a":1,"b":1}', "json") == "$.b: expected at most 0"
-    assert "schema= does not support $ref: #/$defs/gone" in caplog.text
 
 
 @pytest.mark.slow

@@ -12,13 +12,8 @@ from pydantic import Secret, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import PydanticOmit
 
-from flowfabric.core.payloads.payload_schemas import (
-    ALIASES,
-    CHECKED_KEYWORDS,
-    COERCING,
-    OTHER_NAMES,
-    UNCHECKED,
-)
+from flowfabric.core.payloads.payload_schemas import ALIASES, COERCING, OTHER_NAMES, UNCHECKED
+from flowfabric.core.payloads.schema_keywords import BASIC_KEYWORDS
 
 _LENIENT_TYPES: Final = (
     "any",
@@ -169,4 +164,4 @@ def _accepts_more(schema: dict[str, Any]) -> bool:
     if metadata.get("pydantic_js_annotation_functions"):
         return True
     extra = metadata.get("pydantic_js_extra")
-    return callable(extra) or bool(extra and extra.keys() & CHECKED_KEYWORDS)
+    return callable(extra) or bool(extra and extra.keys() & BASIC_KEYWORDS)

@@ -31,8 +31,8 @@ from flowfabric.core.payloads.payload_schemas import (
     OTHER_NAMES,
     UNCHECKED,
     VALIDATED,
-    unchecked_keywords,
 )
+from flowfabric.core.payloads.schema_keywords import is_basic
 lazy from flowfabric.codec import model_schemas
 
 _CHECKED_SCALARS: Final = (
@@ -254,7 +254,7 @@ def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
             return True
         if _tag_field(part) or (part.form is Form.MAPPING and part.arguments[0].bare not in (str, Any)):
             return True
-    return bool(unchecked_keywords(schema)) or shape.needs_pydantic()
+    return not is_basic(schema) or shape.needs_pydantic()
 
 
 def _is_secret(kind: Any) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from flowfabric.contracts.schema import COMPONENTS, Schema
-from flowfabric.core.payloads.payload_schemas import referenced_part
+from flowfabric.core.payloads.schema_keywords import referenced_part
 
 _ONE_SCHEMA: Final = frozenset({
     "additionalProperties", "contains", "contentSchema", "else", "if", "items", "not", "propertyNames",

@@ -1,16 +1,17 @@
 """Validation of signal payloads and inputs against a JSON Schema, without access to their Python type.
 
-Only definite mismatches are rejected. Constraints that the schema cannot express, keywords that this module
-does not support, and checks that would take too long are left to the handler, which has the real type. The
-work is bounded, so a malicious schema cannot stall the engine.
+Only definite mismatches are rejected. If a schema describes a Python type, only its basic keywords are
+checked, because the type has its own reading of the others: a set accepts duplicates. A schema that a handler
+has stated is checked in full. The work is bounded, so neither a schema nor a payload can stall the engine;
+what takes too long is left to the worker.
 """
 
 import json
 import math
-import re
 from collections.abc import Callable, Iterator
-from datetime import date, datetime, time, timedelta
+from datetime import date, time
 from decimal import Decimal
+from fractions import Fraction
 from functools import lru_cache
 from typing import Any, Final
 from uuid import UUID
@@ -19,9 +20,10 @@ import msgspec
 
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_class_tags
+from flowfabric.core.payloads.schema_formats import INTEGER_BITS, TEXT_FORMATS, TYPED_FORMATS, has_text_format
+from flowfabric.core.payloads.schema_keywords import Schema, referenced_part, unenforceable_keywords
+from flowfabric.core.payloads.schema_patterns import compiled_pattern
 from flowfabric.util.spelling import is_one_letter_apart, similar_names
-
-type Schema = dict[str, Any]
 
 COERCING: Final = "x-coercing"
 """A top-level schema keyword meaning that the handler coerces values, for example ``"5"`` to ``5``."""
@@ -44,16 +46,6 @@ OTHER_NAMES: Final = "x-other-names"
 LISTS_ARGUMENTS: Final = "x-arguments"
 """A top-level schema keyword meaning that the input lists the handler's arguments."""
 
-CHECKED_KEYWORDS: Final = frozenset({
-    "$ref", "additionalProperties", "allOf", "anyOf", "const", "enum", "exclusiveMaximum", "exclusiveMinimum",
-    "format", "items", "maxItems", "maxLength", "maxProperties", "maximum", "minItems", "minLength",
-    "minProperties", "minimum", "oneOf", "prefixItems", "properties", "required", "type",
-})  # fmt: skip
-_DESCRIBING_KEYWORDS: Final = frozenset({
-    "$comment", "$defs", "$id", "$schema", "default", "definitions", "deprecated", "description",
-    "discriminator", "examples", "readOnly", "title", "writeOnly",
-})  # fmt: skip
-
 _PYTHON_NAMES: Final = {"integer": "int", "number": "float", "string": "str", "boolean": "bool"}
 _JSON_TYPES: Final = {
     bool: "boolean",
@@ -63,25 +55,21 @@ _JSON_TYPES: Final = {
     list: "array",
     dict: "object",
 }
-_FORMATS: Final = {
-    "date": date,
-    "date-time": datetime,
-    "time": time,
-    "decimal": Decimal,
-    "duration": timedelta,
-    "uuid": UUID,
-}
 STEPS_MAX: Final = 20_000
 """The maximum number of comparisons per payload. A limit is needed because validation blocks the engine."""
 WORKER_STEPS_MAX: Final = 2_000_000
 """The same limit in a worker, which completes the check of an answer that no Python type checks."""
+_STEP_S: Final = 2e-6
+"""The time that a pattern may take for each comparison that it counts as."""
 
 _OPEN_KEYWORDS: Final = frozenset({"additionalProperties", "patternProperties"})
+_CONDITIONS: Final = frozenset({"if", "not", "unevaluatedItems", "unevaluatedProperties"})
 _SIMILARITY_MIN: Final = 0.8
 _SPELLINGS_MAX: Final = 50
 _SPELLING_CHARS_MAX: Final = 64
-_ESCAPES: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 _TOO_DEEP: Final = "$: expected fewer levels"
+_UNCHECKABLE: Final = (ValueError, TypeError, AttributeError, LookupError, ArithmeticError)
+"""The errors that an invalid schema or a payload other than JSON causes."""
 _BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
 
 
@@ -90,25 +78,20 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
 
     An example is ``$.cents: expected int, got str``. A missing payload is treated as ``null``.
     """
-    try:
-        return _first_misfit(schema, payload, encoding, STEPS_MAX)
-    except _OutOfSteps:
-        return None
+    return _definite_misfit(schema, payload, encoding, is_input=False)
 
 
-def remaining_misfit(schema: str, payload: bytes | None, encoding: str | None) -> str | None:
-    """Describe a violation in a payload that is too large for ``payload_misfit``, which a worker must check.
+def stated_misfit(schema: str, payload: bytes | None, encoding: str | None) -> str | None:
+    """Describe a payload's first violation of a stated schema, as a worker judges it.
 
-    A payload that exceeds the worker's limit too counts as a violation.
+    The worker is the last to check, so a payload that cannot be checked counts as a violation.
     """
     try:
-        _first_misfit(schema, payload, encoding, STEPS_MAX)
+        return _first_misfit(_Comparison(schema, WORKER_STEPS_MAX), payload, encoding, reads_text=True)
     except _OutOfSteps:
-        try:
-            return _first_misfit(schema, payload, encoding, WORKER_STEPS_MAX)
-        except _OutOfSteps:
-            return f"$: cannot be checked in {WORKER_STEPS_MAX} comparisons"
-    return None
+        return "$: takes too long to check"
+    except _UNCHECKABLE:
+        return "$: cannot be checked" if _is_enforceable(schema) else None
 
 
 def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
@@ -121,10 +104,10 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
     if not schema or (encoding == ARGUMENTS and f'"{LISTS_ARGUMENTS}"' not in schema):
         return None
     if encoding is None or "json" in encoding.lower():
-        misfit = payload_misfit(schema, without_class_tags(payload), "json")
+        misfit = _definite_misfit(schema, without_class_tags(payload), "json", is_input=True)
         return None if misfit == _TOO_DEEP else misfit
     try:
-        comparison = _Comparison(_parsed(schema))
+        comparison = _Comparison(schema)
         top = comparison.resolved(comparison.root)
         if UNCHECKED in comparison.root or UNCHECKED in top or top.get("type") not in ("object", "array"):
             return None
@@ -141,7 +124,7 @@ def misspelt_field(schema: str, payload: bytes | None) -> str | None:
     Other unknown fields are accepted, as the type accepts them: a webhook may send more than is needed.
     """
     try:
-        comparison, value = _Comparison(_parsed(schema)), json.loads(payload or b"")
+        comparison, value = _Comparison(schema), json.loads(payload or b"")
         top = comparison.resolved(comparison.root)
         if UNCHECKED in top or UNCHECKED in comparison.root or top.keys() & _OPEN_KEYWORDS:
             return None
@@ -163,7 +146,7 @@ def field_names(schema: str) -> frozenset[str]:
     """Return the names and aliases of the fields that a schema's classes read, or none if any may be read."""
     names: set[str] = set()
     try:
-        comparison = _Comparison(_parsed(schema))
+        comparison = _Comparison(schema)
         top = comparison.resolved(comparison.root)
         for part in map(comparison.resolved, top.get("anyOf", [top])):
             is_open = any(part.get(keyword, False) is not False for keyword in _OPEN_KEYWORDS)
@@ -188,66 +171,36 @@ def max_items(schema: str) -> int | None:
     return max((limit for limit in limits if type(limit) is int and limit > 0), default=None)
 
 
-def unchecked_keywords(schema: Any) -> list[str]:
-    """Return the keywords in a schema, at any depth, that ``payload_misfit`` does not enforce."""
-    keywords: set[str] = set()
-    parts = [schema]
-    for part in parts:
-        if not isinstance(part, dict):
-            continue
-        keywords |= {key for key in part.keys() - CHECKED_KEYWORDS - _DESCRIBING_KEYWORDS if key[:2] != "x-"}
-        if str(part.get("format", "date")) not in _FORMATS:
-            keywords.add(f"format: {part['format']}")
-        if not str(part.get("$ref", "#")).startswith("#"):
-            keywords.add("$ref to another document")
-        elif "$ref" in part and referenced_part(schema, part["$ref"]) is None:
-            keywords.add(f"$ref: {part['$ref']}")
-        if isinstance(part.get("items"), list):
-            keywords.add("items as a list")
-        if "oneOf" in part and "discriminator" not in part:
-            keywords.add("oneOf, which is read as anyOf")
-        parts += (part.get("items"), part.get("additionalProperties"))
-        for key in ("properties", "$defs", "definitions", "prefixItems", "allOf", "anyOf", "oneOf"):
-            inner = part.get(key)
-            parts += inner.values() if isinstance(inner, dict) else _as_list(inner)
-    return sorted(keywords)
-
-
-def referenced_part(root: Schema, reference: str) -> Schema | bool | None:
-    """Return the subschema that a local ``$ref`` names by a JSON Pointer (RFC 6901), or None if none.
-
-    >>> referenced_part({"a b": [{}, {"const": 1}]}, "#/a%20b/1")
-    {'const': 1}
-    """
-    decoded = _ESCAPES.sub(
-        lambda run: bytes.fromhex(run[0].replace("%", "")).decode(errors="replace"), reference
-    )
-    # Some generators do not escape a percent sign in a name.
-    for spelling in (decoded, reference):
-        start, *keys = spelling.split("/")
-        target: Any = root if start in ("", "#", f"#{root.get('$anchor', '')}") else None
-        for key in keys:
-            if isinstance(target, list):
-                target = {str(index): item for index, item in enumerate(target)}
-            name = key.replace("~1", "/").replace("~0", "~")
-            target = target.get(name) if isinstance(target, dict) and start else None
-        if isinstance(target, (dict, bool)):
-            return target
-    return None
-
-
-def _first_misfit(schema: str, payload: bytes | None, encoding: str | None, steps_max: int) -> str | None:
+def _definite_misfit(
+    schema: str, payload: bytes | None, encoding: str | None, *, is_input: bool
+) -> str | None:
     try:
-        comparison = _Comparison(_parsed(schema), steps_max)
-        if encoding == "bytes" and payload is not None:
-            return f"$: expected {_expected(comparison.resolved(comparison.root))}, got raw bytes"
-        value = None if payload is None else json.loads(payload)
+        return _first_misfit(_Comparison(schema, is_input=is_input), payload, encoding, reads_text=False)
+    except (_OutOfSteps, *_UNCHECKABLE):
+        return None  # The handler may still accept the payload.
+
+
+def _first_misfit(
+    comparison: _Comparison, payload: bytes | None, encoding: str | None, *, reads_text: bool
+) -> str | None:
+    """Describe the first violation. With ``reads_text``, a payload that is not JSON counts as a string."""
+    if encoding == "bytes" and payload is not None:
+        return f"$: expected {_expected(comparison.resolved(comparison.root))}, got raw bytes"
+    try:
+        try:
+            value = None if payload is None else json.loads(payload)
+        except json.JSONDecodeError as error:
+            if not reads_text:
+                raise
+            value = error.doc
         return next(_misfits(comparison, comparison.root, value, "$"), None)
     except RecursionError:
         return _TOO_DEEP
-    except ValueError, TypeError, AttributeError, LookupError:
-        # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
-        return None
+
+
+@lru_cache(256)
+def _is_enforceable(schema: str) -> bool:
+    return not unenforceable_keywords(_parsed(schema))
 
 
 @lru_cache(256)
@@ -261,19 +214,48 @@ class _OutOfSteps(Exception):
 
 
 class _Comparison:
-    """The state of validating one payload: the root schema, and how many comparisons are still allowed."""
+    """The state of validating one payload: the root schema, and how many comparisons are still allowed.
 
-    def __init__(self, root: Schema, steps_max: int = STEPS_MAX) -> None:
-        self.root = root
+    Attributes:
+        is_full: whether all keywords are checked, and not only the basic ones.
+        is_exact: whether the schema has no keyword that is skipped. Only then may a part's match be a reason
+            to refuse a value, as in ``not`` and ``oneOf``.
+    """
+
+    def __init__(self, schema: str, steps_max: int = STEPS_MAX, *, is_input: bool = False) -> None:
+        self.root = root = _parsed(schema)
         self.is_coercing = COERCING in root
+        self.is_full = not (is_input or self.is_coercing or VALIDATED in root)
+        self.is_exact = self.is_full and _is_enforceable(schema)
         self._steps_left = steps_max
         self._targets: dict[str, Schema | bool] = {}
 
-    def step(self) -> None:
-        """Count one comparison towards the limit, and raise ``_OutOfSteps`` beyond it."""
-        self._steps_left -= 1
+    def step(self, count: int = 1) -> None:
+        """Count comparisons towards the limit, and raise ``_OutOfSteps`` beyond it."""
+        self._steps_left -= count
         if self._steps_left < 0:
             raise _OutOfSteps
+
+    def fits(self, schema: Schema | bool, value: Any) -> bool:  # noqa: FBT001
+        """Return whether a value matches a part of the schema."""
+        return next(_misfits(self, schema, value, ""), None) is None
+
+    def matches(self, pattern: str, text: str) -> bool:
+        """Return whether a pattern occurs in a text. An invalid pattern matches everything.
+
+        The search pays for its time in advance. If that was too little, it starts again with more time at a
+        higher price, so the limit also bounds the time of all searches together.
+        """
+        if (compiled := compiled_pattern(pattern)) is None:
+            return True
+        price = allowance = 10 + len(text) // 4
+        while True:
+            self.step(price)
+            try:
+                return compiled.search(text, timeout=allowance * _STEP_S) is not None
+            except TimeoutError:
+                allowance *= 4
+                price = allowance * 8
 
     def referenced(self, schema: Schema) -> Schema | bool:
         """Return the target of a schema's ``$ref``, or an empty schema if the root schema lacks it."""
@@ -304,33 +286,46 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
         yield from _misfits(comparison, comparison.referenced(schema), value, path)
     for part in schema.get("allOf", ()):
         yield from _misfits(comparison, part, value, path)
-    for options in filter(None, (schema.get("anyOf"), schema.get("oneOf"))):
-        yield from _misfits_of_options(comparison, schema, options, value, path)
+    for keyword in filter(schema.get, ("anyOf", "oneOf")):
+        yield from _misfits_of_options(comparison, schema, keyword, value, path)
     for keyword in filter(schema.__contains__, ("enum", "const")):
         allowed = schema["enum"] if keyword == "enum" else [schema["const"]]
         if not any(_is_same(value, option, coercing=comparison.is_coercing) for option in allowed):
             yield f"{path}: expected one of {', '.join(map(json.dumps, allowed))}"
+    yield from _misfits_of_value(comparison, schema, value, path)
+    if comparison.is_exact and not _CONDITIONS.isdisjoint(schema):
+        yield from _misfits_of_conditions(comparison, schema, value, path)
+
+
+def _misfits_of_value(comparison: _Comparison, schema: Schema, value: Any, path: str) -> Iterator[str]:
+    """Yield the violations of ``type``, or else of the keywords that apply to the value's type."""
     kinds = _as_list(schema.get("type", []))
+    if kinds and schema.get("nullable"):
+        kinds = [*kinds, "null"]
     if kinds and not any(_has_type(value, kind, schema, coercing=comparison.is_coercing) for kind in kinds):
         yield f"{path}: expected {_expected(schema)}, got {_type_name(value)}"
     elif isinstance(value, dict):
         yield from _misfits_of_fields(comparison, schema, value, path)
     elif isinstance(value, list):
         yield from _misfits_of_items(comparison, schema, value, path)
-    elif value is not None:
+    elif value is not None and (comparison.is_coercing or not isinstance(value, bool)):
         yield from _misfits_of_limits(schema, value, path, coercing=comparison.is_coercing)
+        if comparison.is_full:
+            yield from _misfits_of_scalar(comparison, schema, value, path)
 
 
 def _misfits_of_options(
-    comparison: _Comparison, schema: Schema, options: list[Schema], value: Any, path: str
+    comparison: _Comparison, schema: Schema, keyword: str, value: Any, path: str
 ) -> Iterator[str]:
     """Validate a value against the options of an ``anyOf`` or ``oneOf``, and yield the violations.
 
-    Nothing is yielded if any option matches. Otherwise the violation refers to the option that the sender
-    most likely intended.
+    If no option matches, the violation refers to the option that the sender most likely intended.
     """
+    options = schema[keyword]
     misfits = [next(_misfits(comparison, option, value, path), None) for option in options]
     if None in misfits:
+        if keyword == "oneOf" and comparison.is_exact and misfits.count(None) > 1:
+            yield f"{path}: expected a value that matches exactly one option, not {misfits.count(None)}"
         return
     resolved = [comparison.resolved(option) for option in options]
     same_type = [
@@ -338,10 +333,11 @@ def _misfits_of_options(
         for misfit, option in zip(misfits, resolved, strict=True)
         if _type_name(value) == _expected(option)
     ]
-    discriminator = schema.get("discriminator", {})
+    discriminator = schema["discriminator"] if isinstance(schema.get("discriminator"), dict) else {}
     tag = value.get(discriminator.get("propertyName")) if isinstance(value, dict) else None
-    if isinstance(tag, str) and tag in discriminator.get("mapping", {}):
-        yield from _misfits(comparison, {"$ref": discriminator["mapping"][tag]}, value, path)
+    tagged = {"$ref": discriminator.get("mapping", {}).get(tag)} if isinstance(tag, str) else None
+    if tagged in options:
+        yield misfits[options.index(tagged)] or ""
     elif len(same_type) == 1 and same_type[0] is not None:
         yield same_type[0]
     else:
@@ -364,17 +360,38 @@ def _misfits_of_fields(
         expected = _describe_range(minimum, schema.get("maxProperties"))
         yield f"{path}: expected {expected} fields, got {len(value)}"
     fields, others = schema.get("properties", {}), schema.get("additionalProperties", True)
-    # Patterns are not checked, so allow any unlisted field: it may match one of the patterns.
-    if "patternProperties" in schema:
-        others = True
+    patterns = schema.get("patternProperties", {})
+    if comparison.is_full:
+        yield from _misfits_of_names(comparison, schema, value, path)
+    elif patterns:
+        patterns, others = {}, True  # Any unlisted field may match one of the patterns.
     for name, part in value.items():
-        field_path = f"{path}.{name}" if name.isidentifier() else f"{path}[{json.dumps(name)}]"
-        if name in fields:
-            yield from _misfits(comparison, fields[name], part, field_path)
+        field_path = _path_to(path, name)
+        own = [inner for pattern, inner in patterns.items() if comparison.matches(pattern, name)]
+        if own := [fields[name], *own] if name in fields else own:
+            for inner in own:
+                yield from _misfits(comparison, inner, part, field_path)
         elif others is False:
             yield f"{field_path}: unknown field"
         elif isinstance(others, dict):
             yield from _misfits(comparison, others, part, field_path)
+
+
+def _misfits_of_names(
+    comparison: _Comparison, schema: Schema, value: dict[str, Any], path: str
+) -> Iterator[str]:
+    """Yield the violations of ``propertyNames``, and of what the presence of a field requires."""
+    for name in value if "propertyNames" in schema else ():
+        yield from _misfits(comparison, schema["propertyNames"], name, f"{_path_to(path, name)}: its name")
+    for part in _dependent_parts(schema, value):
+        yield from _misfits(comparison, part, value, path)
+
+
+def _dependent_parts(schema: Schema, value: dict[str, Any]) -> Iterator[Schema | bool]:
+    for keyword in ("dependentRequired", "dependentSchemas", "dependencies"):
+        for name, part in schema.get(keyword, {}).items():
+            if name in value:
+                yield {"required": part} if isinstance(part, list) else part
 
 
 def _misfits_of_items(comparison: _Comparison, schema: Schema, value: list[Any], path: str) -> Iterator[str]:
@@ -382,11 +399,103 @@ def _misfits_of_items(comparison: _Comparison, schema: Schema, value: list[Any],
     if not minimum <= len(value) <= maximum:
         yield f"{path}: expected {_describe_range(minimum, schema.get('maxItems'))} items, got {len(value)}"
         return
-    first, rest = schema.get("prefixItems", []), schema.get("items")
+    first, rest = _item_schemas(schema)
     for index, item in enumerate(value):
         item_schema = first[index] if index < len(first) else rest
         if isinstance(item_schema, (dict, bool)):
             yield from _misfits(comparison, item_schema, item, f"{path}[{index}]")
+    if not comparison.is_full:
+        return
+    if schema.get("uniqueItems") and len({_canonical(comparison, item) for item in value}) < len(value):
+        yield f"{path}: expected no item twice"
+    if "contains" in schema:
+        count = sum(comparison.fits(schema["contains"], item) for item in value)
+        minimum, maximum = schema.get("minContains", 1), schema.get("maxContains")
+        if count < minimum or (comparison.is_exact and maximum is not None and count > maximum):
+            yield f"{path}: expected {_describe_range(minimum, maximum)} items of a certain kind, got {count}"
+
+
+def _item_schemas(schema: Schema) -> tuple[list[Any], Any]:
+    """Return the schemas of an array's first items, and that of the others or None."""
+    if isinstance(schema.get("items"), list):  # This is how drafts before 2020-12 state them.
+        return schema["items"], schema.get("additionalItems")
+    return schema.get("prefixItems", []), schema.get("items")
+
+
+def _canonical(comparison: _Comparison, value: Any) -> str:
+    """Return a text that is the same for equal JSON values."""
+    comparison.step()
+    if isinstance(value, dict):
+        return f"{{{','.join(f'{name!r}:{_canonical(comparison, value[name])}' for name in sorted(value))}}}"
+    if isinstance(value, list):
+        return f"[{','.join(_canonical(comparison, item) for item in value)}]"
+    return repr(int(value) if isinstance(value, float) and value.is_integer() else value)
+
+
+def _misfits_of_conditions(comparison: _Comparison, schema: Schema, value: Any, path: str) -> Iterator[str]:
+    """Yield the violations of the keywords that depend on whether the value matches other parts."""
+    if "not" in schema and comparison.fits(schema["not"], value):
+        yield f"{path}: this value is not allowed"
+    if "if" in schema:
+        branch = "then" if comparison.fits(schema["if"], value) else "else"
+        yield from _misfits(comparison, schema.get(branch, True), value, path)
+    if isinstance(value, (dict, list)) and (keyword := _unevaluated_keyword(value)) in schema:
+        evaluated = set(_evaluated(comparison, {**schema, keyword: None}, value))
+        for key, part in value.items() if isinstance(value, dict) else enumerate(value):
+            if key not in evaluated:
+                yield from _misfits(comparison, schema[keyword], part, _path_to(path, key))
+
+
+def _unevaluated_keyword(value: object) -> str:
+    return "unevaluatedProperties" if isinstance(value, dict) else "unevaluatedItems"
+
+
+def _evaluated(comparison: _Comparison, schema: Schema | bool, value: Any) -> Iterator[str | int]:  # noqa: FBT001
+    """Yield the names or indexes of a value that a schema describes, itself or in a part that applies."""
+    if isinstance(schema, bool):
+        return
+    comparison.step(1 + len(value))
+    covers_all = schema.get(_unevaluated_keyword(value)) is not None
+    parts = [*schema.get("allOf", ()), *([comparison.referenced(schema)] if "$ref" in schema else ())]
+    if isinstance(value, dict):
+        parts += _dependent_parts(schema, value)
+        patterns = schema.get("patternProperties", ())
+        for name in value:
+            is_listed = covers_all or "additionalProperties" in schema or name in schema.get("properties", ())
+            if is_listed or any(comparison.matches(pattern, name) for pattern in patterns):
+                yield name
+    else:
+        first, rest = _item_schemas(schema)
+        for index, item in enumerate(value):
+            is_listed = covers_all or rest is not None or index < len(first)
+            if is_listed or comparison.fits(schema.get("contains", False), item):
+                yield index
+    parts += (
+        one for one in (*schema.get("anyOf", ()), *schema.get("oneOf", ())) if comparison.fits(one, value)
+    )
+    if "if" in schema:
+        branches = ("if", "then") if comparison.fits(schema["if"], value) else ("else",)
+        parts += (schema.get(branch, True) for branch in branches)
+    for part in parts:
+        yield from _evaluated(comparison, part, value)
+
+
+def _misfits_of_scalar(comparison: _Comparison, schema: Schema, value: Any, path: str) -> Iterator[str]:
+    """Yield the violations of the keywords for strings and numbers that are not basic."""
+    name = schema.get("format")
+    if isinstance(value, str):
+        if name in TEXT_FORMATS:
+            comparison.step(len(value) // 16)
+            if not has_text_format(value, name):
+                yield f"{path}: expected the format {name}"
+        if "pattern" in schema and not comparison.matches(schema["pattern"], value):
+            yield f"{path}: expected a match of the pattern {schema['pattern']}"
+        return
+    if name in INTEGER_BITS and not -(limit := 2 ** (INTEGER_BITS[name] - 1)) <= value < limit:
+        yield f"{path}: expected the format {name}"
+    # The decimal digits count: as floats, 19.99 is no multiple of 0.01.
+    if "multipleOf" in schema and Fraction(str(value)) % Fraction(str(schema["multipleOf"])):
+        yield f"{path}: expected a multiple of {schema['multipleOf']}"
 
 
 def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool) -> Iterator[str]:
@@ -396,8 +505,10 @@ def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool)
         minimum, maximum = schema.get("minLength", 0), schema.get("maxLength")
         if len(value) < minimum or (maximum is not None and len(value) > maximum):
             yield f"{path}: expected {_describe_range(minimum, maximum)} characters, got {len(value)}"
-        elif schema.get("format") in _FORMATS and not _has_format(value, schema["format"], coercing=coercing):
-            yield f"{path}: expected a {schema['format']}"
+        elif (name := schema.get("format")) in TYPED_FORMATS and not _has_format(
+            value, name, coercing=coercing
+        ):
+            yield f"{path}: expected a {name}"
     else:
         for keyword, is_met, bound in _LIMITS:
             limit = schema.get(keyword)
@@ -422,7 +533,7 @@ def _has_format(text: str, name: str, *, coercing: bool) -> bool:
     """
     try:
         if not coercing:
-            msgspec.convert(text, _FORMATS[name])
+            msgspec.convert(text, TYPED_FORMATS[name])
         elif name == "uuid":
             UUID(text)
         elif name == "decimal":
@@ -486,6 +597,10 @@ def _describe_range(minimum: int, maximum: int | None) -> str:
     if maximum is None:
         return f"at least {minimum}"
     return str(minimum) if minimum == maximum else f"{minimum} to {maximum}"
+
+
+def _path_to(path: str, key: str | int) -> str:
+    return f"{path}.{key}" if str(key).isidentifier() else f"{path}[{json.dumps(key)}]"
 
 
 def _as_list(value: Any) -> list[Any]:
