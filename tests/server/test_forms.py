@@ -108,6 +108,30 @@ async def test_the_link_of_a_question_takes_a_corrected_answer(ff, sim, client, 
     assert await run.result() == "30"
 
 
+@pytest.mark.parametrize("way", ["link", "form of a link", "route"])
+async def test_every_way_to_answer_keeps_a_schemas_pattern(ff, sim, client, monkeypatch, way):
+    monkeypatch.setenv("FF_PUBLIC_URL", PUBLIC)
+
+    @ff.handler
+    async def refund(task: Task):
+        schema = {"type": "object", "properties": {"iban": {"type": "string", "pattern": "^DE[0-9]+$"}}}
+        return (await task.wait_for_signal("r", schema=schema)).payload
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    link = held(await run.waitpoint_link("r"))
+
+    async def send(answer):
+        if way == "route":
+            return await client.post(f"/v1/runs/{run.execution_id}/signals/r", json=answer)
+        return await client.post("/w/answer", json=link | {"payload" if way == "link" else "form": answer})
+
+    told = await send({"iban": "nonsense"})
+    assert (told.status_code, "a match of the pattern" in told.text) == (400, True)
+    await send({"iban": "DE12"})
+    assert await run.result() == {"iban": "DE12"}
+
+
 @dataclass
 class Defaults:
     note: str = "none"

@@ -17,7 +17,6 @@ class Code(Enum):
     ARGUMENT_CHANGED = "A step has changed its arguments or its handler's variables, which a re-run lacks."
     ERROR_DATA_LOST = "A step's exception is stored without some of its attributes."
     INPUT_IGNORED = "A run has a stored input, but its handler takes none."
-    SCHEMA_NOT_ENFORCED = "A wait's `schema` has keywords that are not checked."
     CODEC_SKIPPED = "A database step's result is stored without an async codec."
     VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."
 
@@ -36,7 +35,7 @@ class Code(Enum):
     WORK_OUTSIDE_STEP = "A run is suspended while code outside steps is busy, so that code starts again."
     INTERRUPT_SWALLOWED = "A handler has caught the interrupt that should have stopped it."
     SIGNALS_UNREAD = "A run has completed without reading signals that it accepted."
-    QUESTION_VARIES = "A question's text differs between re-runs."
+    QUESTION_VARIES = "A waived or older run uses an answer although its question keeps changing."
     USAGE_UNKNOWN = "A paid call's usage is missing or cannot be read."
     COOKIE_NOT_RECORDED = "A response to `http_client` has set a cookie, which a re-run lacks."
     MCP_CLIENT_FRAGILE = "One failed request can end an MCP session over HTTP that other runs share."

@@ -198,3 +198,21 @@ class TestWithoutTokens:
         run = await ask("", of=["eve", "fay"], quorum=2)
         await run.approve(by="eve")
         assert "eve" in (await open_form(client, "/ui/inbox")).controls["by"]["options"]
+
+
+async def test_a_form_tells_which_pattern_an_answer_breaks(ff, sim, client):
+    client.headers["Sec-Fetch-Site"] = "same-origin"
+
+    @ff.handler
+    async def refund(task: Task):
+        schema = {"type": "object", "properties": {"iban": {"type": "string", "pattern": "^DE[0-9]+$"}}}
+        return (await task.wait_for_signal("account", schema=schema)).payload
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    await client.post("/ui/sign-in", data={"token": "ana"})
+    form = await open_form(client, "/ui/inbox")
+    [field] = [name for name in form.values if name.endswith("iban")]
+    assert "a match of the pattern" in (await form.send(client, {field: "nonsense"})).text
+    await form.send(client, {field: "DE12"})
+    assert await run.result() == {"iban": "DE12"}

@@ -243,21 +243,21 @@ async def test_a_question_that_differs_in_every_run_is_asked_once(shop, sim, bod
     run = await shop.start(body)
     await sim.advance(2)
     assert await shop.answer() == "Pay 100? (0)"
+    assert shop.paid == []
+    await run.waive()
     await run.result()
     assert shop.paid == [100]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("is_deployed", "times"), [(False, 2), (True, 4)])
-async def test_a_question_with_the_time_is_not_asked_for_ever(shop, sim, is_deployed, times):
+async def test_a_question_with_the_time_is_not_asked_for_ever(shop, sim):
     shop.wording = lambda price: f"Pay {price} at {sim.now:%H:%M}?"
     run = await shop.start(plainly)
-    for _ in range(times):
+    for _ in range(2):
         await sim.advance(60)
-        if is_deployed:
-            await shop.deploy()
         await shop.answer()
-    assert await run.state() == "completed"
+    assert (await shop.inbox(), shop.paid) == ((), [])
+    assert "keeps changing" in str(await run.explain())
 
 
 @pytest.mark.central

@@ -40,7 +40,7 @@ from flowfabric.core.question_texts import question_text
 from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
 from flowfabric.task.calls.call_questions import CallQuestion, question_about
-from flowfabric.task.calls.questions import Question, current_round
+from flowfabric.task.calls.questions import Question, Subject, current_round
 from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.tries import Invoke
@@ -77,6 +77,7 @@ class ApprovalWait:
     """The state of one call of ``Task.wait_for_approval``. See that method for the arguments.
 
     With ``call``, the approval is about the arguments of a call; see ``Task.approve_call``.
+    ``describes_call`` says that the question only renders those arguments.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class ApprovalWait:
         escalate_after: timedelta | float | None = None,
         escalate_to: Iterable[str] = (),
         call: CallQuestion | None = None,
+        describes_call: bool = False,
     ) -> None:
         if notify is not None and not callable(notify):
             raise TypeError(f"notify must be a function that takes an ApprovalRequest, not {notify!r}")
@@ -118,9 +120,11 @@ class ApprovalWait:
         self._schema = schema if call is None else call.answer_schema(schema)
         # The arguments are recorded as a choice, so that other arguments make another question.
         choices = () if arguments is None else (Choice(label="arguments", payload=arguments.decode()),)
-        self._question = Question(
-            runtime, self._first, Prompt(signal_name=name, question=question, choices=choices)
-        )
+        subject = Subject.TEXT
+        if call is not None:
+            subject = Subject.ARGUMENTS if describes_call else Subject.TEXT_AND_ARGUMENTS
+        prompt = Prompt(signal_name=name, question=question, choices=choices)
+        self._question = Question(runtime, self._first, prompt, subject=subject)
         if call is not None and self._question.has_new_choices:
             call.require_valid(name)
         self._edit: tuple[bytes, bytes] | None = None
@@ -287,6 +291,7 @@ class ApprovalWait:
                 )
                 raise error
             if (decision := self._read(call, entry)) is not None:
+                self._question.require_shown()
                 is_new, kind = not call.was_acted_on(entry), self._payload_type
                 answers = [
                     Answer(
@@ -431,9 +436,9 @@ def call_approval(
 ) -> Callable[[StepOptions, Invoke | None], Coroutine[Any, Any, dict[str, Any] | None]]:
     """Implement ``Task.approve_call``. Return a function that waits for the approved arguments."""
     name, call = question_about(function, arguments, editable=editable)
-    options = options.copy()
+    options, describes_call = options.copy(), "question" not in options
     options.setdefault("question", question_text(name, call.shown))
-    wait = ApprovalWait(runtime, name, call=call, **options)
+    wait = ApprovalWait(runtime, name, call=call, describes_call=describes_call, **options)
 
     async def approved_arguments(step_options: StepOptions, invoke: Invoke | None) -> dict[str, Any] | None:
         if not await wait.decision(step_options, invoke):

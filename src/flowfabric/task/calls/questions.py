@@ -7,20 +7,25 @@ changed question is not asked again in these cases:
 
 - The text is volatile, which means that it differs in every run, for example because it contains a timestamp.
   The handler is re-run one extra time to detect this.
-- Steps were recorded after the answer, and the text is volatile or was reworded by a deployment. A rewording
-  qualifies only within the same attempt, or if the question belongs to an earlier loop iteration.
-- The question has already been asked again ``CHANGES_MAX`` times in this attempt.
+- Releases that take turns have already asked the question again ``CHANGES_MAX`` times in this attempt.
+- Steps were recorded after the answer, and a deployment has reworded the text. A rewording qualifies only
+  within the same attempt, or if the question belongs to an earlier loop iteration.
+
+Only a rewording keeps its answer. In the other cases, the run is held back when it gets the answer.
 """
 
 import hashlib
 import logging
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contracts.journal import FORMAT_4, JournalEntry
+from flowfabric.codec.schemas import schema_labels
+from flowfabric.contracts.journal import FORMAT_4, FORMAT_7, JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.suspensions import Choice, Prompt
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import (
@@ -52,6 +57,15 @@ RELEASES_MAX: Final = 8
 """The maximum number of code releases that the journal records as having asked the same question."""
 
 
+class Subject(Enum):
+    """What people answer about. A call's arguments are recorded as a choice, and returned as approved."""
+
+    TEXT = auto()
+    ARGUMENTS = auto()
+    """A call's arguments, from which the text is made."""
+    TEXT_AND_ARGUMENTS = auto()
+
+
 class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A journal entry that describes a question shown to people. Only a wait's latest entry is in effect.
 
@@ -59,6 +73,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         ordinal: the numeric part of the journal key at which the wait for the answer starts.
         text: the text shown to people.
         choices: the label of each choice, with the JSON payload that it sends.
+        form: a digest of the titles and descriptions in the wait's ``schema``.
         attempt: an id of the attempt and of the step tries that enclose the wait.
         releases: digests of the code releases that have asked this question.
         input: a digest of the execution's input.
@@ -71,6 +86,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ordinal: int
     text: str = ""
     choices: tuple[tuple[str, str], ...] = ()
+    form: str = ""
     attempt: str
     releases: tuple[str, ...]
     input: str
@@ -78,6 +94,11 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     changes: int = 0
     other: str = ""
     is_volatile: bool = False
+
+    @property
+    def shown(self) -> tuple[object, ...]:
+        """What people see. Without a form, it has the shape that earlier releases have digested."""
+        return (self.text, self.choices, self.form) if self.form else (self.text, self.choices)
 
 
 class Question:
@@ -88,11 +109,23 @@ class Question:
         first: the call's journal key.
         prompt: the question and choices of this run.
         published_id: the id of the published waitpoint that receives the answer, if any.
+        schema: the wait's own JSON Schema, whose titles and descriptions people see.
+        subject: what people answer about.
     """
 
-    def __init__(self, runtime: Runtime, first: JournalKey, prompt: Prompt, published_id: str = "") -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        first: JournalKey,
+        prompt: Prompt,
+        published_id: str = "",
+        *,
+        schema: Mapping[str, Any] | None = None,
+        subject: Subject = Subject.TEXT,
+    ) -> None:
         self._runtime, self._journal, self._first = runtime, runtime.journal, first
-        self._name = prompt.signal_name
+        self._name, self._subject = prompt.signal_name, subject
+        self._is_reworded = False
         journal, claim = self._journal, runtime.claim
         entries = [
             journal.recorded[attachment_key(first, Role.QUESTION, n)]
@@ -103,10 +136,12 @@ class Question:
         given = claim.input_payload
         if runtime.leased.hides_values:  # The id and the revision stand for an input that must stay hidden.
             given = f"{claim.execution_id}{claim.input_revision or ''}".encode()
+        labels = schema_labels(schema) if schema and claim.journal_format >= FORMAT_7 else []
         self._own = Asked(
             ordinal=first[1],
             text=prompt.question,
             choices=tuple((choice.label, choice.payload) for choice in prompt.choices),
+            form=_digest(labels) if labels else "",
             attempt="/".join(map(str, (*series, *(enclosing.index for enclosing in current_tries())))),
             releases=(_digest(journal.release),),
             input=_input_digest(given),
@@ -168,7 +203,7 @@ class Question:
             if journal.find(begun, Role.WAIT) is None:
                 await self._runtime.begin(is_wait=True)
             await self._note(proposed)
-        elif (proposed.text, proposed.choices) == (last.text, last.choices):
+        elif proposed.shown == last.shown:
             if proposed.releases[0] not in last.releases and len(last.releases) < RELEASES_MAX:
                 await self._note(replace(last, releases=last.releases + proposed.releases))
         elif not (outcome and outcome.timed_out) and await self._is_changed(call, outcome):
@@ -193,15 +228,33 @@ class Question:
         look_up = self._journal.find if self.journal_key == self._first else self._journal.get
         return look_up(journal_key, Role.WAIT)
 
+    def require_shown(self) -> None:
+        """Hold the run back if the answer that it is about to use was given to another question."""
+        if self._is_reworded or self._journal.compensations.replaying() or not self._needs_new_answer:
+            return
+        problem = f"the question {self._name!r} differs from the one that was answered, and keeps changing"
+        remedy = Rule.DETERMINISM.advice(
+            "Build its text and choices only from the handler's input and the results of steps"
+        )
+        if may_hold_back(self._runtime.claim):
+            self._runtime.leased.lease.hold_back(
+                f"{problem}. {remedy}", if_waived="the answer counts for a question that nobody has seen"
+            )
+        warn(log, Code.QUESTION_VARIES, problem, remedy)
+
+    @property
+    def _needs_new_answer(self) -> bool:
+        """Whether the handler would take the current question's answer for an answer to its own question."""
+        if self._subject is Subject.TEXT:
+            return self._own.shown != self._current.shown
+        return self._subject is Subject.TEXT_AND_ARGUMENTS and self._own.text != self._current.text
+
     async def _is_changed(self, call: JournalCall, answer: JournalEntry | None) -> bool:
         """Return whether a question whose text has changed in this run must be asked again.
 
         The module docstring lists the exceptions.
         """
         last, proposed = self._current, self._own
-        remedy = Rule.DETERMINISM.advice(
-            "Build the text only from the handler's input and the results of steps"
-        )
         if not self._has_same_input(last):
             return True
         is_same_attempt, is_same_code = (
@@ -210,16 +263,10 @@ class Question:
         )
         has_continued = answer is not None and call.was_acted_on(answer)
         if is_same_attempt and is_same_code:
-            other = _digest((proposed.text, proposed.choices))
+            other = _digest(proposed.shown)
             if last.is_volatile:
                 return False
             if has_continued or last.changes or last.other not in ("", other):
-                warn(
-                    log,
-                    Code.QUESTION_VARIES,
-                    f"the question {self._name!r} differs from run to run, so its original text is kept",
-                    remedy,
-                )
                 await self._note(replace(last, is_volatile=True))
                 return False
             if not last.other:
@@ -227,26 +274,39 @@ class Question:
                 await self._append(replace(last, other=other))
                 await self._runtime.rerun()
             return True
+        is_guarded = self._needs_new_answer and may_hold_back(self._runtime.claim)
+        is_new_code = all(proposed.releases[0] not in question.releases for question in self._history)
         if answer is not None and has_continued:
             # If the same code wrote the stored event order, this call cannot be removed from that order, so
-            # the earlier answer must remain valid.
+            # it cannot be asked again.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
+            if is_bound and is_guarded:
+                await self._note(replace(last, is_volatile=True))
+                return False
             # A retry may rely on this approval to repeat a failed step, so a reworded question is asked
             # again, unless a loop has already moved on to its next question.
             next_round = attachment_key((self._first[0], self._first[1] + 1), Role.QUESTION, 0)
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
-            if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
-                await self._note(replace(proposed, ordinal=last.ordinal, is_volatile=last.is_volatile))
+            may_stand = not is_guarded if last.is_volatile else is_reworded
+            if is_bound or (may_stand and has_steps_since(self._journal, call, answer)):
+                await self._reword(needs_proof=is_guarded and is_new_code)
                 return False
-        if is_same_attempt and last.changes >= CHANGES_MAX:
-            warn(
-                log,
-                Code.QUESTION_VARIES,
-                f"the question {self._name!r} has changed too often, and is not asked again",
-                remedy,
-            )
-            return False
-        return True
+        # New code may be the repair of a run that is held back, so it is not subject to the limit.
+        return not is_same_attempt or last.changes < CHANGES_MAX or (is_guarded and is_new_code)
+
+    async def _reword(self, *, needs_proof: bool) -> None:
+        """Let the current answer stand for this run's question.
+
+        With ``needs_proof``, the handler is re-run first, which shows whether the new text is volatile.
+        """
+        last, claim = self._current, self._runtime.claim
+        reworded = replace(self._own, ordinal=last.ordinal, is_volatile=last.is_volatile)
+        if self._subject is not Subject.TEXT and claim.journal_format >= FORMAT_7:
+            reworded = replace(reworded, choices=last.choices)  # The call returns the approved arguments.
+        await self._note(reworded)
+        self._is_reworded = True
+        if needs_proof and claim.lease_epoch:
+            await self._runtime.rerun()
 
     def _has_same_input(self, asked: Asked) -> bool:
         """Return whether the execution had its present input when it asked a question."""
@@ -255,23 +315,6 @@ class Question:
             # An earlier release digested only the id. No revision exceeds the replay count that follows it.
             return int(asked.attempt.split("/")[1]) >= claim.input_revision
         return asked.input == self._own.input
-
-    def _has_steps_since(self, call: JournalCall, answer: JournalEntry) -> bool:
-        """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
-        journal, lineage = self._journal, list(call.branch.lineage())
-        for entry in reversed(journal.select(_is_action, group=True)):
-            is_later = entry.recorded_at >= answer.recorded_at
-            if not is_later or entry.ordinal < journal.ordinals.get(entry.name, 0):
-                continue
-            if (name := full_name_of(entry)) is None:
-                continue
-            path = split(name)[0]
-            ancestor = next(branch for branch in lineage if path.startswith(branch.path))
-            below = path.removeprefix(ancestor.path)
-            is_concurrent = ancestor.gate is not None and ancestor.gate.code.has_line(path)
-            if not below or not (is_concurrent or is_in_step(below)):
-                return True
-        return False
 
     async def _note(self, question: Asked) -> None:
         """Record details of the question without asking it again.
@@ -288,6 +331,29 @@ class Question:
         )
         self._current = self._journal.value_of(self._journal.keep(entry), Asked)
         self._history.append(self._current)
+
+
+def may_hold_back(claim: ClaimedWork) -> bool:
+    """Return whether a run may be held back for a question or its schema, whatever its ``strict`` is."""
+    return claim.journal_format >= FORMAT_7 and not claim.is_strictness_waived and claim.rollback is None
+
+
+def has_steps_since(journal: Journal, call: JournalCall, answer: JournalEntry) -> bool:
+    """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
+    lineage = list(call.branch.lineage())
+    for entry in reversed(journal.select(_is_action, group=True)):
+        is_later = entry.recorded_at >= answer.recorded_at
+        if not is_later or entry.ordinal < journal.ordinals.get(entry.name, 0):
+            continue
+        if (name := full_name_of(entry)) is None:
+            continue
+        path = split(name)[0]
+        ancestor = next(branch for branch in lineage if path.startswith(branch.path))
+        below = path.removeprefix(ancestor.path)
+        is_concurrent = ancestor.gate is not None and ancestor.gate.code.has_line(path)
+        if not below or not (is_concurrent or is_in_step(below)):
+            return True
+    return False
 
 
 def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]:

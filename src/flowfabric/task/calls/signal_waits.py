@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable
+from flowfabric.codec.schemas import unenforceable_in
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
 from flowfabric.contracts.ids import plain_text
@@ -43,7 +44,7 @@ from flowfabric.engine.ids import new_suspension_id
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
-from flowfabric.task.calls.questions import Question, current_round
+from flowfabric.task.calls.questions import Question, current_round, has_steps_since, may_hold_back
 from flowfabric.task.calls.restarts import listening
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
@@ -58,7 +59,7 @@ from flowfabric.task.journal.signals import (
     has_type_changed,
     received,
     require_fit,
-    require_remaining_fit,
+    require_stated_fit,
     unreadable_signal,
 )
 from flowfabric.task.journal.waits import Wait
@@ -90,7 +91,9 @@ async def wait_for_signal(
     first = journal.next_key(
         name, fingerprint=digest_of, arguments=published_id, repetition=Repetition.ASKS_AGAIN
     )
-    question = None if prompt is None else Question(runtime, first, prompt, published_id)
+    question = (
+        None if prompt is None else Question(runtime, first, prompt, published_id, schema=stated_schema)
+    )
 
     def binding_at(journal_key: JournalKey, schema: str = "") -> tuple[Binding, str]:
         key = f"{name}:{first[1]}"
@@ -108,6 +111,9 @@ async def wait_for_signal(
             await question.record(call, lambda begun: binding_at(begun)[0].waitpoint_id)
             wait = SignalWait(runtime, call, first, question)
         schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
+        is_stated = stated_schema is not None or bool(question and question.prompt.choices)
+        if stated_schema is not None and wait.journal_key not in journal.recorded:
+            _require_enforceable(runtime, name, schema)
         unreadable: UnreadableSignal | None = None
         # The same waitpoint is reused after an invalid answer, so that its link accepts a corrected answer.
         binding, key = binding_at(wait.journal_key, schema)
@@ -119,24 +125,16 @@ async def wait_for_signal(
             )
             for signal in entry.signals:
                 runtime.leased.require_decoded(signal.payload, signal.payload_encoding)
+            if question is not None and entry.signals and not entry.timed_out:
+                question.require_shown()
             try:
-                if runtime.leased.has_codecs:
-                    require_fit(entry, schema)
-                if stated_schema is not None and not call.was_acted_on(entry):
-                    require_remaining_fit(entry, schema)
-                return await _kept(runtime, call, entry, received(entry, name, payload_type), payload_type)
+                return await _read(
+                    runtime, call, entry, name, payload_type, schema=schema, is_stated=is_stated
+                )
             except SignalTimeout as error:
                 wait.fail(error, entry)
                 raise
             except Undecodable as error:
-                if call.was_acted_on(entry):
-                    with suppress(Undecodable):
-                        accepted = received(entry, name, payload_type, was_accepted=True)
-                        return await _kept(runtime, call, entry, accepted, payload_type)
-                if has_type_changed(entry, schema):
-                    runtime.leased.hold_back(
-                        type_misfit(f"the answer to {name!r} does not fit its type any more: {error}")
-                    )
                 log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
             wait.journal_key = first[0], wait.journal_key[1] + WAIT_ORDINAL_STRIDE
@@ -321,6 +319,56 @@ class SignalWait:
                 attachment_key(self.journal_key, Role.RESTART, 0), Role.RESTART, unused_signals=unused
             )
             self._runtime.reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)
+
+
+def _require_enforceable(runtime: Runtime, name: str, schema: str) -> None:
+    """Hold the run back before it opens a wait whose schema states more than can be checked."""
+    if (keywords := unenforceable_in(schema)) and may_hold_back(runtime.claim):
+        runtime.leased.lease.hold_back(
+            f"the schema of {name!r} cannot be enforced, because of {keywords}. Correct or remove that part, "
+            "or check it with a `payload_type`. Begin the name of an annotation of your own with `x-`",
+            if_waived="the wait opens, and accepts answers that break this part of its schema",
+        )
+
+
+async def _read(
+    runtime: Runtime,
+    call: JournalCall,
+    entry: JournalEntry,
+    name: str,
+    payload_type: Any,
+    *,
+    schema: str,
+    is_stated: bool,
+) -> ReceivedSignal:
+    """Return the signal that ended a wait. ``is_stated`` says that ``schema`` is not that of the type.
+
+    Raises:
+        SignalTimeout: no signal arrived in time.
+        Undecodable: the signal is invalid, and must be set aside.
+    """
+    try:
+        if not call.was_acted_on(entry):
+            require_stated_fit(entry, schema if is_stated else "", payload_type)
+    except Undecodable:
+        # Within a step, only the later steps show that an earlier run has accepted the answer.
+        was_set_aside = (entry.name, entry.ordinal + WAIT_ORDINAL_STRIDE) in runtime.journal.recorded
+        if was_set_aside or not (call.branch.is_in_step and has_steps_since(runtime.journal, call, entry)):
+            raise
+    try:
+        if runtime.leased.has_codecs and not is_stated:
+            require_fit(entry, schema)
+        return await _kept(runtime, call, entry, received(entry, name, payload_type), payload_type)
+    except Undecodable as error:
+        if call.was_acted_on(entry):
+            with suppress(Undecodable):
+                accepted = received(entry, name, payload_type, was_accepted=True)
+                return await _kept(runtime, call, entry, accepted, payload_type)
+        if has_type_changed(entry, schema):
+            runtime.leased.hold_back(
+                type_misfit(f"the answer to {name!r} does not fit its type any more: {error}")
+            )
+        raise
 
 
 async def _kept(

@@ -7,7 +7,7 @@ import msgspec
 
 from flowfabric.codec import Undecodable, decode_accepted, decode_value
 from flowfabric.codec.json_form import write_json
-from flowfabric.codec.schemas import payload_schema, stated_schema
+from flowfabric.codec.schemas import payload_constraints, payload_schema, stated_schema
 from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.contracts.suspensions import (
@@ -17,7 +17,7 @@ from flowfabric.contracts.suspensions import (
     UnreadableSignal,
     UsePendingWaitpoint,
 )
-from flowfabric.core.payloads.payload_schemas import payload_misfit, remaining_misfit
+from flowfabric.core.payloads.payload_schemas import payload_misfit, stated_misfit
 from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask
@@ -104,11 +104,22 @@ def require_fit(entry: JournalEntry, schema: str) -> None:
             raise Undecodable(problem)
 
 
-def require_remaining_fit(entry: JournalEntry, schema: str) -> None:
-    """Raise ``Undecodable`` if an answer that was too large for the engine's check violates the schema."""
+def require_stated_fit(entry: JournalEntry, schema: str, payload_type: Any) -> None:
+    """Raise ``Undecodable`` if an answer violates what decoding does not check.
+
+    That is the ``schema`` of a wait's own keywords or choices, and the constraints in the annotation of its
+    type. The engine may have checked only a part of the answer, or none, or against the schema of other code.
+    """
     for signal in () if entry.timed_out else entry.signals[-1:]:
-        if (problem := remaining_misfit(schema, signal.payload, signal.payload_encoding)) is not None:
+        payload, encoding = signal.payload, signal.payload_encoding
+        if schema and (problem := stated_misfit(schema, payload, encoding)) is not None:
             raise Undecodable(problem)
+        if payload is not None and (constraints := payload_constraints(payload_type)) is not None:
+            try:
+                value = decode_value(payload, encoding, payload_type)
+            except Undecodable:
+                return  # The caller decodes it too, and knows whether the type has changed.
+            constraints.apply(value)
 
 
 def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSignal:
