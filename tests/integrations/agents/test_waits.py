@@ -3,6 +3,7 @@
 import json
 from datetime import timedelta
 from typing import Annotated
+from uuid import UUID, uuid4
 
 import pytest
 from pydantic import AfterValidator, BaseModel, Field
@@ -277,3 +278,37 @@ async def test_a_resume_token_answers_only_its_own_wait(ff, sim):
     assert await run.state() == "suspended"
     await resolve_external_event(ff, *asked[2])
     assert await run.result() == "paid-a paid-b paid-c"
+
+
+class Ticket(BaseModel):
+    number: UUID = Field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize("has_moving_question", [False, True])
+async def test_drawn_arguments_hold_no_run_back_but_a_moving_question_does(
+    ff, sim, caplog, *, has_moving_question
+):
+    async def model(messages, info):
+        call = ToolCallPart("file", {"ticket": {}, "urgent": True})
+        return ModelResponse([TextPart("done") if messages[1:] else call])
+
+    agent, filed = Agent(FunctionModel(model), name="desk", capabilities=[FlowFabricDurability()]), []
+
+    @agent.tool_plain(requires_approval=True)
+    async def file(ticket: Ticket, *, urgent: bool) -> None:
+        filed.append(str(ticket.number))
+
+    @ff.handler
+    async def work(task: Task):
+        approval = {"question": f"File {uuid4()}?"} if has_moving_question else {}
+        await run_agent(task, agent, "go", approval=approval)
+
+    run = await ff.submit(work)
+    await sim.settle()
+    [asked] = [one async for one in ff.approvals()]
+    await run.approve("file", by="ada")
+    await sim.settle()
+    assert filed == ([] if has_moving_question else [asked.arguments["ticket"]["number"]])
+    assert ("keeps changing" in str(await run.explain())) is has_moving_question
+    if has_moving_question:
+        caplog.clear()  # The worker logs the hold-back.

@@ -45,7 +45,7 @@ async def wait_for_approvals(requests: DeferredToolRequests, ctx: RunContext[Any
             options, whole = dict(context.approval), _json(validated)
             editable = options.pop("editable", False)
             if "question" not in options:
-                options["question"] = await _question(name, whole)
+                options |= {"question": await _question(name, whole), "describes_call": True}
             # An old journal's question must stay the same, or it would be asked again.
             shown = _json(_unwrapped(validated, parameter)) if editable and not has_old_journal else whole
             asked = CallQuestion(shown.encode(), schema, lambda data, _: json.loads(data), editable=editable)
