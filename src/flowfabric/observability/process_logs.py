@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from flowfabric.observability.log_watch import Findings, LogWatch, current, loggers_of, watching
+from flowfabric.observability.log_wrappers import Method, as_part_of_logging, start_wrapping, stop_wrapping
 from flowfabric.observability.logs import EscapedTracebacks, bound, bound_fields
 
 _SCALARS: Final = (str, int, float, bool, type(None))
@@ -41,15 +43,17 @@ class SentRecord:
         handled_by: the loggers whose handlers have already processed the record in the pool process.
         filtered_by: the names of the logger's filters in the pool process.
         has_repeated: whether the process has its own handlers of ``repeated_in_pool``.
+        findings: what the handlers in the process have done with the record.
     """
 
     attributes: dict[str, Any]
     handled_by: frozenset[str]
     filtered_by: tuple[str, ...]
     has_repeated: bool
+    findings: Findings
 
-    def write(self) -> logging.LogRecord | None:
-        """Pass the record to the worker's filters and log handlers. Return it, unless a filter drops it."""
+    def write(self) -> LogWatch | None:
+        """Pass the record to the worker's log handlers, and return its watch, unless its logger drops it."""
         record = logging.makeLogRecord(self.attributes)
         applied, remaining = list(self.filtered_by), logging.Filterer()
         for one in logging.getLogger(record.name).filters:
@@ -62,16 +66,17 @@ class SentRecord:
             return None
         if isinstance(passed, logging.LogRecord):  # A filter may replace the record.
             record = passed
-        loggers = list(_loggers_of(record))
+        loggers = list(loggers_of(record))
         handlers = [
             target for logger in loggers if logger.name not in self.handled_by for target in logger.handlers
         ]
         if not (handlers or self.handled_by) and logging.lastResort is not None:
             handlers = [logging.lastResort]
-        for handler in handlers:
-            if record.levelno >= handler.level and not (self.has_repeated and handler in _repeated):
-                handler.handle(record)
-        return record
+        with watching(watch := LogWatch(record, self.findings)):
+            for handler in handlers:
+                if record.levelno >= handler.level and not (self.has_repeated and handler in _repeated):
+                    handler.handle(record)
+        return watch
 
 
 class LogContext(NamedTuple):
@@ -102,11 +107,23 @@ class LogContext(NamedTuple):
         if logging.root.manager.disable != self.disabled:
             logging.disable(self.disabled)
         logging.root.addHandler(sender := _Sender(send))
+        start_wrapping(sender, _watching_all)
         try:
             with bound(**self.fields):
                 yield
         finally:
+            stop_wrapping(sender)
             logging.root.removeHandler(sender)
+
+
+def _watching_all(inner: Method) -> Method:
+    new_watch, watching_only = LogWatch, watching
+
+    def call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
+        with watching_only(new_watch(record)):
+            inner(logger, record)
+
+    return as_part_of_logging(call_handlers)
 
 
 class _Sender(logging.Handler):
@@ -116,10 +133,21 @@ class _Sender(logging.Handler):
         self._send = send
         self._pid = os.getpid()
 
-    def emit(self, record: logging.LogRecord) -> None:
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Send a record. This is none of the app's handlers, so the watch is not told of it."""
+        watch, findings = current.watch, Findings()
+        if watch is not None:
+            watch.wait(only_for_filters=True)
+            findings = watch.conclude()
+        assert self.lock is not None
+        with watching(None), self.lock:
+            self._emit(record, findings)
+        return True
+
+    def _emit(self, record: logging.LogRecord, findings: Findings) -> None:
         handled_by = frozenset(
             logger.name
-            for logger in _loggers_of(record)
+            for logger in loggers_of(record)
             if any(
                 not isinstance(one, (_Sender, logging.NullHandler)) and one not in _repeated
                 for one in logger.handlers
@@ -137,7 +165,7 @@ class _Sender(logging.Handler):
                 if any(type(part) not in _SCALARS for part in (record.msg, *args)):
                     attributes |= {"msg": record.message, "args": ()}
                 filtered_by = tuple(map(_filter_name, logging.getLogger(record.name).filters))
-                self._send(SentRecord(attributes, handled_by, filtered_by, bool(_repeated)))
+                self._send(SentRecord(attributes, handled_by, filtered_by, bool(_repeated), findings))
             elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
                 # This process was forked from a pool process, so it must not write to that process's pipe to
                 # the worker.
@@ -166,11 +194,3 @@ def _to_builtins(value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(map(_to_builtins, value))
     return value if type(value) in _SCALARS else str(value)
-
-
-def _loggers_of(record: logging.LogRecord) -> Iterator[logging.Logger]:
-    """Yield the record's logger and the ancestors that it propagates to."""
-    logger: logging.Logger | None = logging.getLogger(record.name)
-    while logger is not None:
-        yield logger
-        logger = logger.parent if logger.propagate else None

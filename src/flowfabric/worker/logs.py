@@ -1,61 +1,52 @@
 """Capturing the log records of handlers while a worker runs.
 
 The capture wraps ``Logger.callHandlers``. A log handler on the root logger would turn off ``basicConfig`` and
-the handler of last resort, and would miss the loggers that do not propagate. The wrapper runs last, so it
-sees a record as the application's filters have left it.
+the handler of last resort, and would miss the loggers that do not propagate. The wrapper sees a record
+as the logger's filters have left it, and watches what the log handlers make of it.
 """
 
 import logging
 import threading
-from collections.abc import Callable
-from types import FunctionType
-from typing import Any, Final
 
 from flowfabric.engine.outages import current_guard
+from flowfabric.observability.log_watch import LogWatch, current, is_written_plainly, watching
+from flowfabric.observability.log_wrappers import Method, as_part_of_logging, start_wrapping, stop_wrapping
 from flowfabric.reruns.branches import Branch, active_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.loop.hooks import executor_caller
 from flowfabric.reruns.sync.contexts import THREADS_INHERIT_CONTEXT, is_in_inherited_context
 from flowfabric.task.leases.engine import LeasedEngine
 
-_lock: Final = threading.Lock()
-_users: Final[set[object]] = set()
-_wrappers: Final[list[tuple[Any, Any]]] = []
-"""The installed wrapper and the method that it has replaced, if there is one."""
-
 
 def start_capture(user: object) -> None:
     """Capture log records until every user has called ``stop_capture``."""
-    with _lock:
-        _users.add(user)
-        if not _wrappers:
-            inner = logging.Logger.callHandlers
-            _wrappers.append((wrapper := _capturing(inner), inner))
-            setattr(logging.Logger, "callHandlers", wrapper)  # noqa: B010 - type checkers forbid assigning it
+    start_wrapping(user, _capturing)
 
 
 def stop_capture(user: object) -> None:
-    """Remove the wrapper after its last user, unless other code has since wrapped it."""
-    with _lock:
-        _users.discard(user)
-        if _wrappers and not _users and logging.Logger.callHandlers is _wrappers[0][0]:
-            setattr(logging.Logger, "callHandlers", _wrappers.pop()[1])  # noqa: B010
+    """End the capture for one user."""
+    stop_wrapping(user)
 
 
-def _capturing(inner: Callable[[logging.Logger, logging.LogRecord], None]) -> Callable[..., None]:
-    owner_of = _owner
+def _capturing(inner: Method) -> Method:
+    owner_of, state, is_plain = _owner, current, is_written_plainly
+    new_watch, watching_only = LogWatch, watching
 
     def call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
         leased, branch = owner_of()
-        if leased is None or not leased.mutes_logs:
+        # A forked pool process may have this wrapper below its own.
+        if leased is None and (state.watch is None or state.watch.record is record):
             inner(logger, record)
-            if leased is not None and branch is not None:
-                leased.keep_log(record, branch)
+            return
+        if leased is not None and leased.mutes_logs:
+            return
+        is_kept = leased is not None and branch is not None and leased.wants_log(record)
+        with watching_only(watch := new_watch(record) if is_kept and not is_plain(logger) else None):
+            inner(logger, record)
+        if leased is not None and is_kept:
+            leased.keep_log(watch or record, branch)
 
-    # Log handlers such as loguru's take the first frame outside `logging` for the record's origin. So this
-    # frame has the file and the globals of that module.
-    code = call_handlers.__code__.replace(co_filename=logging.__file__)
-    return FunctionType(code, vars(logging), closure=call_handlers.__closure__)
+    return as_part_of_logging(call_handlers)
 
 
 def _owner() -> tuple[LeasedEngine | None, Branch | None]:

@@ -39,6 +39,7 @@ from flowfabric.task.leases.progress import ProgressBuffer
 from flowfabric.task.leases.shields import Shields
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.observability.log_policy import LogPolicy
+lazy from flowfabric.observability.log_watch import LogWatch
 lazy from flowfabric.task.leases.outages import Outage
 
 LEASE_LOST: Final = (
@@ -248,16 +249,21 @@ class LeasedEngine:
             await self.lease.progress.flush()
         return await self._outage.outlast(self._sender_of(self.lease.writes.checking(command)), should_repeat)
 
-    def keep_log(
-        self, record: logging.LogRecord, branch: Branch | None, step: JournalKey | None = None
-    ) -> None:
-        """Add a record of the handler to the lease's buffer, if it is to be stored. Any thread may call this.
+    def wants_log(self, record: logging.LogRecord) -> bool:
+        """Return whether a record of the handler is to be stored.
 
         A handler that has given up its lease is only unwinding, and runs the same code again later.
         """
         policy = self.log_policy
-        if policy is not None and self.lease.phase is not Phase.SUSPENDED and policy.wants(record):
-            self._log_buffer().add(record, policy.text_of, branch, step)
+        return policy is not None and self.lease.phase is not Phase.SUSPENDED and policy.wants(record)
+
+    def keep_log(
+        self, logged: logging.LogRecord | LogWatch, branch: Branch | None, step: JournalKey | None = None
+    ) -> None:
+        """Add a record of the handler to the lease's buffer, if it is wanted. Any thread may call this."""
+        is_wanted = self.wants_log(logged if isinstance(logged, logging.LogRecord) else logged.record)
+        if is_wanted and self.log_policy is not None:
+            self._log_buffer().add(logged, self.log_policy.text_of, branch, step)
 
     def note_try(self, path: str) -> None:
         """Note that a branch has really run a step, so that its next log records are no repeats."""
@@ -274,6 +280,8 @@ class LeasedEngine:
     async def flush_logs(self) -> None:
         """Send the log records that no commit has taken along. They are lost if the store is unreachable."""
         lease = self.lease
+        if lease.logs and lease.stop_reason is not Stop.CRASH:
+            await lease.logs.until_written(is_simulated=not lease.watches_timeout)
         while (
             lease.logs
             and lease.stop_reason is not Stop.CRASH
@@ -343,6 +351,8 @@ class LeasedEngine:
     async def _send_with_reports[R](self, command: Command[R], request_id: str, lease: Lease) -> R:
         """Send a command in one batch with the unsent log records, and the end of reported steps."""
         is_last, logs, appending = lease.phase is Phase.RELEASING or not lease.is_open, lease.logs, None
+        if logs and is_last:
+            await logs.until_written(is_simulated=not lease.watches_timeout)
         if logs and (is_last or not self._is_sending_logs):
             appending = logs.command(held_for_s=0 if is_last else math.inf)
             while is_last and appending is not None and not logs.is_last(appending):

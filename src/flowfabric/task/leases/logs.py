@@ -6,6 +6,8 @@ records have to be recognised as repeats:
 - While the run is catching up with its journal, its records are held. Those that precede a recorded call are
   discarded, because an earlier run has logged them on its way to that call.
 - The records after the last recorded call may be old or new. Each has a *place*, by which the store decides.
+
+A record that is in the queue of one of the app's log handlers waits until that has written or dropped it.
 """
 
 import hashlib
@@ -26,7 +28,9 @@ from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import Branch, Try
 from flowfabric.util.escapes import escape_line
 from flowfabric.util.redaction import mask
+from flowfabric.util.threads import ThreadPool
 lazy from flowfabric.contracts.leases import ClaimedWork
+lazy from flowfabric.observability.log_watch import LogWatch
 lazy from flowfabric.reruns.ordering.gate import Gate
 
 COMMAND_BYTES_MAX: Final = 256 * 1_024
@@ -37,6 +41,29 @@ HELD_AT_RENEWAL_S: Final = 1.0
 SPARED_ON_RETRY: Final = 100
 """The number of held records that the store judges instead, if a retry may take another path."""
 
+_threads: Final = ThreadPool("flowfabric-logs", 256)
+
+
+class _Queued:
+    """A record whose text is not settled, because a listener's thread has yet to handle it.
+
+    Attributes:
+        watch: the record's watch, or None once the text is settled.
+        message: the text to store, or None if the record is dropped.
+    """
+
+    def __init__(self, watch: LogWatch, text_of: Callable[[logging.LogRecord], str], message: str) -> None:
+        self.watch: LogWatch | None = watch
+        self.message: str | None = message
+        self._text_of = text_of
+
+    def settle(self) -> None:
+        """Settle the text, unless the record is still pending."""
+        if (watch := self.watch) is not None and not watch.is_pending:
+            if (written := watch.result()) is not watch.record:
+                self.message = None if written is None else self._text_of(written)
+            self.watch = None
+
 
 class _Logged(NamedTuple):
     """A record with its monotonic time, and the gate of its code if a re-run could repeat the record."""
@@ -45,6 +72,7 @@ class _Logged(NamedTuple):
     at: float
     gate: Gate | None
     is_in_step: bool
+    queued: _Queued | None
 
 
 class LogBuffer:
@@ -69,7 +97,7 @@ class LogBuffer:
 
     def add(
         self,
-        record: logging.LogRecord,
+        logged: logging.LogRecord | LogWatch,
         text_of: Callable[[logging.LogRecord], str],
         branch: Branch | None,
         step: JournalKey | None = None,
@@ -82,6 +110,13 @@ class LogBuffer:
             if own_try.has_ended and branch.caller != threading.get_ident():
                 return
             step = own_try.journal_key
+        record: logging.LogRecord | None
+        if isinstance(logged, logging.LogRecord):
+            record, pending = logged, None
+        else:
+            record, pending = (logged.record, logged) if logged.is_pending else (logged.result(), None)
+        if record is None:
+            return
         new = NewLogRecord(
             age_ms=0,
             severity=min(max(record.levelno, 0), SAFE_INTEGER_MAX),
@@ -91,6 +126,7 @@ class LogBuffer:
             step=None if step is None else _name(mask(shown_parts(step[0])[1])),
             step_digest=0 if step is None else call_digest(step),
         )
+        queued = None if pending is None else _Queued(pending, text_of, new.message)
         gate = None if branch is None else branch.gate
         with self._lock:
             if branch is not None and gate is not None and not branch.is_in_step:
@@ -102,7 +138,7 @@ class LogBuffer:
                 is_held = _is_held(self._fresh.popleft())
                 self._held_pushed_out += is_held
                 self._pushed_out += not is_held
-            self._fresh.append(_Logged(new, time.monotonic(), gate, step is not None))
+            self._fresh.append(_Logged(new, time.monotonic(), gate, step is not None, queued))
 
     def _place_of(self, record: logging.LogRecord, path: str, gate: Gate) -> int:
         """Return a digest of a record's position that is the same in every run of the same code."""
@@ -127,20 +163,43 @@ class LogBuffer:
             )
             self._held_pushed_out = 0
 
+    async def until_written(self, *, is_simulated: bool) -> None:
+        """Wait until no record is pending. Each has a short deadline."""
+        for queued in self._queued():
+            if (watch := queued.watch) is None or not watch.is_pending:
+                continue
+            if is_simulated:
+                watch.wait()  # A simulation would take a worker that awaits a thread for idle.
+            else:
+                await _threads.run(watch.wait)
+
+    def _queued(self) -> list[_Queued]:
+        with self._lock:
+            return [logged.queued for logged in self._fresh if logged.queued is not None]
+
     def command(self, *, held_for_s: float = math.inf) -> AppendLogsArgs | None:
         """Return the command that stores the oldest records, or None if there is nothing to store.
 
         Held records are included if they have been held for the given time.
         """
         claim = self._claim
+        for queued in self._queued():  # This runs the app's code, which may log, so it needs the lock free.
+            queued.settle()
         with self._lock:
             now = time.monotonic()
             while self._fresh and not (_is_held(self._fresh[0]) and now - self._fresh[0].at < held_for_s):
+                if (late := self._fresh[0].queued) is not None and late.watch is not None:
+                    break
+                logged = self._fresh.popleft()
+                if late is not None:
+                    if late.message is None:
+                        continue
+                    logged = logged._replace(record=replace(logged.record, message=late.message), queued=None)
                 if pushed_out := self._pushed_out + self._held_pushed_out:
                     self._numbered.clear()
                     self._pushed_out = self._held_pushed_out = 0
                 self._count += pushed_out + 1
-                self._numbered.append(self._judged(self._fresh.popleft()))
+                self._numbered.append(self._judged(logged))
             first, numbered = self._count - len(self._numbered), list(self._numbered)
         records: list[NewLogRecord] = []
         size = 0
