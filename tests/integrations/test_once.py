@@ -2,7 +2,8 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 
 import pytest
 from sqlalchemy import Insert, create_engine, select, text
@@ -16,6 +17,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
+from tests.support.editions import earlier_workers
 from tests.support.simulations import everywhere
 from tests.support.untyped import ROW
 
@@ -352,19 +354,52 @@ async def test_the_table_has_results_after_all_codecs_but_offload(database, code
     assert (codec.name.encode() in stored, b"offload" in stored, b"ada@" in stored) == (True, False, False)
 
 
+class ReturningAnAwaitable(AsyncReverse):
+    def encode(self, data):
+        return super().encode(data)
+
+
 @pytest.mark.central
 @only("sqlite")
-async def test_an_async_codec_is_left_out_for_a_sync_function_in_the_event_loop(database, caplog):
-    ff = FlowFabric("memory://", codec=AsyncReverse())
+@pytest.mark.parametrize(
+    ("codec", "returns", "calls"),
+    [(AsyncReverse(), Receipt, 0), (ReturningAnAwaitable(), Receipt, 1), (AsyncReverse(), None, 1)],
+)
+async def test_a_sync_function_in_the_loop_is_refused_with_an_async_codec(database, codec, returns, calls):
+    ff, receipts = FlowFabric("memory://", codec=codec), []
+
+    def pay_and_note(session: Session) -> returns:
+        receipts.append(pay(session))
+        return receipts[-1]
 
     @ff.handler
     async def checkout(task: Task) -> None:
-        await task.step("pay", database.once(task, pay))
+        await task.step("pay", database.once(task, pay_and_note))
 
     async with simulate(ff):
-        await (await ff.submit(checkout)).result()
+        with pytest.raises(RunFailed, match=r"'reverse' is async.*asyncio\.to_thread"):
+            await (await ff.submit(checkout)).result()
+    assert (database.counts(), len(receipts)) == ((0, 0), calls)
+
+
+@pytest.mark.central
+@only("sqlite")
+@pytest.mark.parametrize("case", ["no result", "a thread", "an earlier release"])
+async def test_an_async_codec_refuses_no_other_sync_function(database, case):
+    ff = FlowFabric("memory://", codec=AsyncReverse())
+
+    def pay_silently(session):
+        pay(session)
+
+    @ff.handler
+    async def checkout(task: Task) -> None:
+        function = database.once(task, pay_silently if case == "no result" else pay)
+        await task.step("pay", partial(asyncio.to_thread, function) if case == "a thread" else function)
+
+    with earlier_workers() if case == "an earlier release" else nullcontext():
+        async with simulate(ff):
+            await (await ff.submit(checkout)).result()
     assert database.counts() == (1, 1)
-    assert "'reverse' is async" in caplog.text
 
 
 @only("sqlite")

@@ -18,7 +18,6 @@ class Code(Enum):
     ERROR_DATA_LOST = "A step's exception is stored without some of its attributes."
     INPUT_IGNORED = "A run has a stored input, but its handler takes none."
     SCHEMA_NOT_ENFORCED = "A wait's `schema` has keywords that are not checked."
-    CODEC_SKIPPED = "A database step's result is stored without an async codec."
     VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."
 
     # Steps and waits

@@ -5,7 +5,6 @@
 
 import asyncio
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
 from typing import Any
@@ -19,13 +18,9 @@ from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.errors import InvalidInput
 from flowfabric.reruns.branches import active_branch
-from flowfabric.util.user_warnings import warn
-from flowfabric.util.warning_codes import Code
 
 type Wait = Callable[[Coroutine[Any, Any, Any]], Any]
 """A function that awaits a coroutine from sync code without blocking the event loop."""
-
-log = logging.getLogger("flowfabric.worker")
 
 
 class RowCodecs(Codecs):
@@ -33,16 +28,32 @@ class RowCodecs(Codecs):
 
     Without ``wait``, plain methods are called in the current thread. Going through the event loop could
     deadlock, because another step may block the loop while it waits for this transaction's locks.
+
+    Sync code in the event loop's own thread cannot await a codec. It is refused, unless its result is None,
+    which reveals nothing, or ``may_skip`` allows any row without that codec.
     """
 
-    def __init__(self, codecs: Codecs, loop: asyncio.AbstractEventLoop, wait: Wait | None) -> None:
+    def __init__(
+        self, codecs: Codecs, loop: asyncio.AbstractEventLoop, wait: Wait | None, *, may_skip: bool
+    ) -> None:
         vars(self).update(vars(codecs))
         self._codecs = {name: one for name, one in self._codecs.items() if one is not self.offload}
-        self._loop, self._wait = loop, wait
+        self._loop, self._wait, self._may_skip = loop, wait, may_skip
+
+    def require_callable(self) -> None:
+        """Raise ``InvalidInput`` if the current thread is known to be unable to call a codec.
+
+        A plain method that returns an awaitable shows only in ``to_row``, which still precedes the commit.
+        """
+        if not self._may_skip and (name := self._uncallable()):
+            raise _cannot_await(name)
 
     def to_row(self, packed: bytes) -> bytes:
         """Apply the codecs to an encoded result."""
-        coded = msgspec.msgpack.encode(self._run(self.encode(*_unpacked(packed))))
+        data, encoding = _unpacked(packed)
+        if data.strip() == b"null" and encoding == "json" and self._uncallable():
+            return packed
+        coded = msgspec.msgpack.encode(self._run(self.encode(data, encoding)))
         require_size(coded, JOURNAL_BYTES_MAX, "the result of once(...)")
         return coded
 
@@ -51,6 +62,14 @@ class RowCodecs(Codecs):
         data, encoding = _unpacked(packed)
         plain = self._run(self._decoded(data, coded_header(data, encoding)))
         return packed if plain is None else msgspec.msgpack.encode(plain)
+
+    def _uncallable(self) -> str | None:
+        """Return the name of an async codec, if the current thread cannot await it."""
+        if self._wait is not None or running_loop() is not self._loop:
+            return None
+        return next(
+            (name for name, one in self._codecs.items() if inspect.iscoroutinefunction(one.encode)), None
+        )
 
     def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         if self._wait is not None:
@@ -73,20 +92,8 @@ class RowCodecs(Codecs):
         if running_loop() is self._loop:
             if inspect.iscoroutine(awaitable):
                 awaitable.close()
-            problem = (
-                f"The codec {name!r} is async, so once(...) cannot call it from a sync function in the event "
-                "loop"
-            )
-            remedy = "Use an async_sessionmaker, or run the function with asyncio.to_thread"
-            if not is_encoding:
-                raise InvalidInput(f"{problem}. {remedy}.", field="once")
-            # Earlier releases ran such programs, with plain rows.
-            warn(
-                log,
-                Code.CODEC_SKIPPED,
-                f"{problem}, and the result's row is stored without that codec",
-                remedy,
-            )
+            if not (is_encoding and self._may_skip):
+                raise _cannot_await(name)
             return None
 
         async def awaited() -> Any:
@@ -95,6 +102,14 @@ class RowCodecs(Codecs):
         context = copy_context()
         context.run(active_branch.set, None)  # The codec's task is no branch of the handler.
         return context.run(asyncio.run_coroutine_threadsafe, awaited(), self._loop).result()
+
+
+def _cannot_await(name: str) -> InvalidInput:
+    return InvalidInput(
+        f"The codec {name!r} is async, so once(...) cannot call it from a sync function in the event loop. "
+        "Use an async_sessionmaker, or run the function with asyncio.to_thread.",
+        field="once",
+    )
 
 
 def _unpacked(packed: bytes) -> tuple[bytes, str]:

@@ -8,6 +8,7 @@ read its result.
 import functools
 import logging
 from collections.abc import Callable, Generator, Sequence
+from types import NoneType
 from typing import Any, Final
 
 from flowfabric.codec import Undecodable
@@ -58,7 +59,11 @@ class DatabaseStep:
         self._name: str = getattr(function, "__name__", "once")
         self._returns = return_type(function)
         codecs = self._runtime.leased.engine.codecs
-        self._codecs = None if codecs is None else RowCodecs(codecs, self._runtime.run.loop, wait)
+        # A run ends by the rules of the release that began it, which stored such rows without the codec.
+        may_skip = self._runtime.claim.has_earlier_rules
+        self._codecs = (
+            None if codecs is None else RowCodecs(codecs, self._runtime.run.loop, wait, may_skip=may_skip)
+        )
 
     def wrap[F: Callable[..., Any]](self, wrapper: F) -> F:
         """Give a wrapper the function's name and return type, by which a step decodes its result."""
@@ -71,8 +76,9 @@ class DatabaseStep:
         """Yield the step's key, and refuse the task's journalled calls until the block ends.
 
         Raises:
-            InvalidInput: the code is not in a step, the step has used its key already, or the block has sent
-                a statement that must come before the transaction's first query.
+            InvalidInput: the code is not in a step, the step has used its key already, the result could not
+                be passed to a codec, or the block has sent a statement that must come before the
+                transaction's first query.
         """
         tries = self._tries()
         if not tries:
@@ -86,6 +92,9 @@ class DatabaseStep:
                 "One step called two functions of once(...), which share its key. Give each its own step.",
                 field="once",
             )
+        # A function that may well return None is judged by its result, before the commit.
+        if self._codecs is not None and self._returns not in (None, NoneType, Any):
+            self._codecs.require_callable()
         current.in_transaction = True
         current.is_cleanup = self._runtime.leased.lease.stop_reason in _ATTEMPT_IS_OVER
         try:
