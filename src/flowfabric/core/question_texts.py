@@ -14,13 +14,15 @@ ITEM_CHARS: Final = 8
 
 If strings are cut to ``n`` characters, lists and dicts are cut to ``n // ITEM_CHARS`` items.
 """
+DIGEST_IS: Final = "The digest of all arguments is "
+CHANGED_TO: Final = " The arguments have been changed to "
 
 
 def question_text(name: str, shown: str, notice: str = "") -> str:
     """Return the text of the question about a call. Long arguments are shortened, and ``notice`` is added."""
     if len(question := f"Call {name} with {shown}?") <= TEXT_CHARS_MAX:
         return question
-    notice = notice or f"\nThis is shortened. The digest of all arguments is {_digest(shown)}."
+    notice = notice or f"\nThis is shortened. {DIGEST_IS}{_digest(shown)}."
     room = limit = TEXT_CHARS_MAX - len(f"Call {name} with ?{notice}")
     arguments = json.loads(shown)
     while len(text := _compact(_shortened(arguments, limit))) > room and limit > ITEM_CHARS:
@@ -53,7 +55,7 @@ def edited_text(name: str, text: str, edited: str) -> str:
     if not text or re.fullmatch(rf"{re.escape(start)}\{{.*\?(\nThis is shortened\..*)?", text):
         return standard
     arguments, _, notice = standard.removeprefix(start).rpartition("?")
-    return f"{text} The arguments have been changed to {arguments}{notice}"
+    return f"{text}{CHANGED_TO}{arguments}{notice}"
 
 
 def _digest(text: str) -> str:

@@ -2,7 +2,7 @@
 
 Workers and operators see everything. For other callers, diagnostics lose all their secrets, and values lose
 only what is known to be secret: answer tokens, which would let the caller answer in another person's place,
-and the password fields of inputs.
+and the password fields of inputs and of calls that people approve.
 """
 
 import asyncio

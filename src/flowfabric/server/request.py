@@ -32,6 +32,7 @@ from flowfabric.core.payloads.call_digests import DIGEST_BYTES
 from flowfabric.core.registry import result_type_of
 from flowfabric.core.work import ComparedRequestId
 from flowfabric.server.auth import Grant, Principal, Role
+from flowfabric.server.call_secrets import with_calls_masked
 from flowfabric.server.masking import without_secrets
 from flowfabric.server.parameters import check_headers, check_query
 from flowfabric.server.password_fields import without_passwords
@@ -219,7 +220,9 @@ class ApiRequest:
             return outcome
         shown = await without_secrets(
             self.engine,
-            await without_passwords(self.engine, command, outcome),
+            await without_passwords(
+                self.engine, command, await with_calls_masked(self.engine, command, outcome)
+            ),
             result_type_of(type(command)),
             is_for_submitter=type(command) in SUBMITTER_READS and self.principal.may(SUBMITTER_ROLES),
         )

@@ -12,6 +12,7 @@ from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counte
 from flowfabric.core.records import Blocker, Question, Suspension, Waitpoint, child_id
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.suspensions.resume import resume_condition
+lazy from flowfabric.core.call_secrets import masked_question
 lazy from flowfabric.core.explain.commands import api_request
 lazy from flowfabric.core.question_texts import current_text
 
@@ -32,7 +33,11 @@ def explain_suspended(facts: Facts) -> Reason:
         return Reason(WaitingReason.SUSPENDED, "Waiting for an operator.", _RESUME_IT, command=resume)
     condition = resume_condition(suspension)
     unmet = tuple(unmet_nodes(condition, suspension.satisfiers))
-    asked = [question for waitpoint in facts.waitpoints if (question := questions.open_question(waitpoint))]
+    asked = [
+        masked_question(question, waitpoint.payload_schema)
+        for waitpoint in facts.waitpoints
+        if (question := questions.open_question(waitpoint))
+    ]
     # Beside other waits, the suspension's condition is only "any signal", and the waitpoints have the names.
     waits = [
         waitpoint

@@ -605,6 +605,11 @@ class Execution(Record, rename=SHORT_NAMES):
 
     It has no meaning while ``version`` is 0.
     """
+    secret_arguments: tuple[str, ...] = ()
+    """The names of the password fields in the calls that people were asked to approve.
+
+    They are kept here because the journal, which a fork copies, has those calls without their schemas.
+    """
     cached_by: str = ""
     """The instance id of the worker that released the latest lease, if that worker caches the journal."""
     lock: LockUse | None = None

@@ -200,6 +200,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     if args.entries:
         fork.set_version(original.version)
         fork.journal_format, fork.edition = original.journal_format, original.edition
+        fork.secret_arguments = original.secret_arguments
         fork.needs_format_5, fork.earlier_ends = original.needs_format_5, original.earlier_ends
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1

@@ -27,6 +27,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.tokens import personal_token
 from flowfabric.engine.ids import new_signal_id
+from flowfabric.server.call_secrets import without_call_secrets
 from flowfabric.server.forms import (
     FormField,
     field_errors,
@@ -237,7 +238,7 @@ async def _open_waitpoint(
     question = next(iter((await request.execute_internal(ListQuestionsArgs(**ids))).questions), None)
     if not entries or (question is not None and link.who in question.revoked):
         raise _invalid_link()
-    return entries[0], question
+    return entries[0], question and without_call_secrets(question)
 
 
 def _invalid_link() -> Exception:

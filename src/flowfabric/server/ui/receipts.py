@@ -9,6 +9,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric.contracts.ids import parse_uuid
+from flowfabric.core.call_secrets import masked_question
 from flowfabric.core.question_texts import current_text
 from flowfabric.core.questions import is_for_anybody, is_overdue, open_question, people_asked
 from flowfabric.core.records import Dedup, Question, Waitpoint
@@ -73,7 +74,8 @@ async def read_receipt(request: PageRequest, request_id: str | None, by: str) ->
     is_asked = is_for_anybody(question) or person in people_asked(question, request.now)
     subject = "Your answer"
     if is_asked or request.may("describe_execution"):
-        text = await request.masked_value(current_text(question) or question.name, str)
+        shown = masked_question(question, waitpoint.payload_schema)
+        text = await request.masked_value(current_text(shown) or question.name, str)
         subject += f" to “{short_subject(text)}”"
     is_open = open_question(waitpoint) is not None and not is_overdue(question, request.now)
 

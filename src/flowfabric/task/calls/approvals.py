@@ -32,6 +32,7 @@ from flowfabric.contracts.journal import FORMAT_4, JournalEntry
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
+from flowfabric.core.call_secrets import masked_text, secret_names
 from flowfabric.core.journal.contract import type_misfit
 from flowfabric.core.journal.roles import WAIT_ORDINAL_STRIDE, Role
 from flowfabric.core.payloads.payload_edits import with_value_labels_of
@@ -303,9 +304,10 @@ class ApprovalWait:
         """
         if self._notify is None:
             return []
-        terms, text, due = requested.terms, requested.question, []
-        if requested.edited:
-            text += f"\nAn approver has edited the arguments. {question_text(self._name, requested.edited)}"
+        secrets = secret_names(self._schema)
+        terms, text, due = requested.terms, masked_text(requested.question, secrets), []
+        if edited := masked_text(requested.edited, secrets):
+            text += f"\nAn approver has edited the arguments. {question_text(self._name, edited)}"
         for person in requested.missing:
             joined_after_ms = 0 if person in terms.of else terms.escalate_after_ms or 0
             reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(

@@ -13,6 +13,8 @@ from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.json_form import split_object
 from flowfabric.codec.type_schemas import arguments_schema
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX
+from flowfabric.core.call_secrets import LISTED_SECRETS
+from flowfabric.core.password_fields import password_names
 from flowfabric.core.payloads.payload_edits import with_marks_of, with_value_labels_of
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks, without_value_labels
 from flowfabric.core.questions import is_same_json
@@ -78,9 +80,11 @@ class CallQuestion:
             root |= definitions[root.pop("$ref").rpartition("/")[2]]
         nested = own.pop("$defs", {})
         root |= {keyword: own.pop(keyword) for keyword in list(own) if keyword.startswith("x-")}
-        for arguments, more in ((own, nested), ({"type": "object"}, {})):
+        secrets = sorted(password_names(json.dumps(self._schema)))
+        listed = {LISTED_SECRETS: secrets} if secrets else {}
+        for arguments, more, keywords in ((own, nested, {}), ({"type": "object"}, {}, listed)):
             properties = {**root.get("properties", {}), "arguments": arguments}
-            text = json.dumps({**root, "properties": properties, "$defs": definitions | more})
+            text = json.dumps({**root, **keywords, "properties": properties, "$defs": definitions | more})
             if len(text) <= PAYLOAD_SCHEMA_CHARS_MAX and definitions.keys().isdisjoint(more):
                 return text
         return ""

@@ -56,6 +56,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
     valid_token,
 )
 from flowfabric.util.json_text import exact_text, parse_exact
+lazy from flowfabric.core.call_secrets import secret_names
 lazy from flowfabric.core.payloads.payload_schemas import misspelt_field, payload_misfit
 lazy from flowfabric.core.work import Work
 
@@ -78,7 +79,10 @@ def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested
     waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
     if waitpoint is None or not is_approval(waitpoint):
         waitpoint = _new_approval(work, execution, args)
-        open_waitpoint(work, work.edit(execution), waitpoint)
+        execution = work.edit(execution)
+        open_waitpoint(work, execution, waitpoint)
+        if args.arguments and (names := secret_names(args.payload_schema)):
+            execution.secret_arguments = tuple(sorted(names.union(execution.secret_arguments)))
     elif waitpoint.state == WaitpointState.CLOSED:
         waitpoint = _reopen(work, execution, waitpoint, args)
     question = waitpoint.question

@@ -104,6 +104,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.tokens import check_token, is_personal, token_of
+lazy from flowfabric.core.call_secrets import unmasked_answer
 lazy from flowfabric.core.payloads.payload_schemas import payload_misfit
 lazy from flowfabric.core.work import Work
 
@@ -448,8 +449,14 @@ def _accept(
     The idempotency key is scoped to ``key_holder``: the addressed waitpoint, or the mailbox for a signal sent
     by name.
     """
+    as_sent = incoming
     if is_approval(waitpoint):
         require_valid_answer(work, waitpoint, incoming.source_identity, incoming.signal_name)
+        if incoming.payload and waitpoint.question is not None and waitpoint.question.arguments:
+            payload = unmasked_answer(
+                incoming.payload, waitpoint.question.arguments, waitpoint.payload_schema
+            )
+            incoming = msgspec.structs.replace(incoming, payload=payload)
         require_valid_vote(waitpoint.payload_schema, incoming.payload, incoming.payload_encoding)
     else:
         require_valid_payload(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
@@ -475,7 +482,7 @@ def _accept(
         digest=incoming.request_digest,
     )
     if incoming.idempotency_key:
-        scope, digest = sender_dedup_scope(key_holder), _content_digest(incoming)
+        scope, digest = sender_dedup_scope(key_holder), _content_digest(as_sent)
         remember(
             work,
             scope,

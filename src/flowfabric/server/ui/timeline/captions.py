@@ -6,6 +6,7 @@ import msgspec
 
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.contracts.steps import RunningStep
+from flowfabric.core.call_secrets import masked_text
 from flowfabric.core.conditions import OPERATOR_ONLY_NAME, TIMEOUT_ONLY_NAME
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import listing
@@ -202,7 +203,8 @@ def _unanswered(story: Story, wait: Wait, waitpoint: Waitpoint, call_name: str) 
         names = (call_name,)
     kind, awaited, name = "Signal", "the signal", " or ".join(names)
     if question is not None:
-        is_approval, name = question.terms is not None, current_text(question) or question.name
+        text = masked_text(current_text(question), story.secret_names)
+        is_approval, name = question.terms is not None, text or question.name
         kind, awaited = ("Approval", "approval of") if is_approval else ("Question", "an answer to")
     elif names in ((), (OPERATOR_ONLY_NAME,), (TIMEOUT_ONLY_NAME,)):
         awaited = {OPERATOR_ONLY_NAME: "an operator", TIMEOUT_ONLY_NAME: "its timeout"}.get(

@@ -8,11 +8,13 @@ from flowfabric.contracts.logs import LogRecord, ReadLogsArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import AttemptLifecycle
+from flowfabric.core.call_secrets import masked_answer, masked_text
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.journal.roles import Role, call_digest, role_of
 from flowfabric.core.records import Execution, JournalRecord, Signal
 from flowfabric.core.rules.budgets.costs import STEPS_MAX
 from flowfabric.engine.operations.lists import load_all
+from flowfabric.server.request import TOKEN_VIEWER_ROLES
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.timeline.calls import Node
 from flowfabric.server.ui.timeline.captions import cost_of, error_of
@@ -140,20 +142,22 @@ async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
 
 
 async def _add_answers(request: PageRequest, selection: Selection, story: Story, wait: Wait) -> None:
+    names = frozenset() if request.principal.may(TOKEN_VIEWER_ROLES) else story.secret_names
     if wait.proposed:
-        selection.values.append(("Arguments as first asked", wait.proposed.encode()))
+        selection.values.append(("Arguments as first asked", masked_text(wait.proposed, names).encode()))
     answers = wait.answers[-ANSWERS_SHOWN:]
     identities = [f"{story.execution.identity}/{answer.sequence}" for answer in answers if answer.at is None]
     stored = {signal.sequence: signal for signal in await load_all(request.engine.store, Signal, identities)}
     for answer in answers:
         signal = stored.get(answer.sequence) if answer.at is None else None
+        payload = signal.payload if signal else answer.payload
         verb = {True: "approved", False: "refused", None: ""}[answer.approved]
         sender = f"From {answer.by}" if answer.by else "Payload"
         selection.answers.append(
             ShownAnswer(
                 label=f"{answer.by} {verb}".strip() if verb else sender,
                 at=signal.accepted_at if signal else answer.at,
-                payload=signal.payload if signal else answer.payload,
+                payload=payload and masked_answer(payload, names),
                 detail=answer.cause and f"not counted: {CAUSES[answer.cause][1]}",
                 error=answer.reason,
             )

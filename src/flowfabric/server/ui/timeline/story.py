@@ -12,6 +12,7 @@ from typing import Final
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core import indexes
+from flowfabric.core.call_secrets import secret_names
 from flowfabric.core.journal.drift import drifted_calls_in
 from flowfabric.core.journal.order import cancellations
 from flowfabric.core.journal.roles import (
@@ -85,6 +86,8 @@ class Story:
         """The entries that describe what each waiting call has asked, by the call's first key."""
         self.approvals: dict[JournalKey, Waitpoint] = {}
         """The latest approvals, by the journal key of their outcome."""
+        self.secret_names = frozenset(execution.secret_arguments)
+        """The names of the secrets in the calls that people were asked to approve."""
         self._engine, self._store = engine, engine.store
         self._order_keys: list[JournalKey] = []
         self._expand: Callable[[str], str] | None = None
@@ -231,6 +234,8 @@ class Story:
         items = []
         for waitpoint in await load_all(self._store, Waitpoint, identities):
             is_open, question = waitpoint.waitpoint_id in open_ids, waitpoint.question
+            if question is not None and question.arguments:  # Releases up to 0.3.0 kept the names only here.
+                self.secret_names |= secret_names(waitpoint.payload_schema)
             if question is not None and question.terms is not None and (is_open or waitpoint.signal_count):
                 key = question.place
             elif waitpoint.wait is not None:

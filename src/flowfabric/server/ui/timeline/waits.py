@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.core.call_secrets import masked_text
 from flowfabric.core.journal.roles import JournalKey, Role, role_of, step_title
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.question_texts import edited_text
@@ -53,7 +54,7 @@ class Wait(msgspec.Struct, kw_only=True):
     """The wait's last outcome, or its waitpoint if it has none."""
     answers: list[Answer]
     text: str | None = None
-    """The question with the arguments that were last shown, or None if the wait has no question."""
+    """The question with the arguments that were last shown, less their secrets, or None if it has none."""
     is_withdrawn: bool = False
     quorum: int = 0
     """0 unless the wait is known to be an approval."""
@@ -120,6 +121,7 @@ def read_wait(story: Story, node: Node) -> Wait | None:
             answer.approved, answer.cause, answer.reason = vote.approved, cause, reason
     elif shown is not None and (edited := _edit_in(story, key, shown, signals)):
         wait.text, wait.proposed = edited_text(name, shown.text, edited), dict(shown.choices)["arguments"]
+    wait.text = wait.text and masked_text(wait.text, story.secret_names)
     wait.answers = sorted(answers.values(), key=lambda answer: answer.sequence)
     return wait
 

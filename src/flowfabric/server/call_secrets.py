@@ -1,0 +1,106 @@
+"""Hiding the secrets of calls that people approve, in questions, answers and journals."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.history import ListSignalsPage
+from flowfabric.contracts.journal import JournalEntry, JournalPage
+from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.questions import QuestionInfo, QuestionsPage
+from flowfabric.contracts.signals import ObservedSignals
+from flowfabric.core import indexes
+from flowfabric.core.call_secrets import masked_answer, masked_text, secret_names
+from flowfabric.core.journal.roles import Role, role_of
+from flowfabric.core.records import Execution, Waitpoint
+from flowfabric.engine.operations.lists import load_all, load_one, members
+lazy from flowfabric.engine.engine import Engine
+
+WAITPOINTS_MAX: Final = 100
+"""The number of a run's latest waitpoints that are searched for the names of secrets."""
+_PARTS: Final[dict[type, tuple[str, ...]]] = {
+    ClaimedWork: ("journal", "wait_entry"),
+    JournalPage: ("entries",),
+    ListSignalsPage: ("signals",),
+    ObservedSignals: ("signals",),
+}
+"""The outcomes with one run's journal entries or signals, and the fields that have them."""
+_WITH_ARGUMENTS: Final = (Role.QUESTION, Role.ARGUMENTS)
+
+
+async def with_calls_masked[R](engine: Engine, command: Command[R], outcome: R) -> R:
+    """Return an outcome with asterisks for the secrets of the calls that it shows."""
+    found: Any = outcome
+    if isinstance(outcome, QuestionsPage):
+        found = replace(outcome, questions=tuple(map(without_call_secrets, outcome.questions)))
+    parts = {field: part for field in _PARTS.get(type(outcome), ()) if (part := getattr(found, field))}
+    if any(map(_may_show_a_call, parts.values())):
+        names = await _names_in_run(engine, command.execution_id)  # type: ignore[attr-defined]
+        found = replace(found, **{field: _masked(part, names) for field, part in parts.items() if names})
+    masked: R = found
+    return masked
+
+
+def without_call_secrets(question: QuestionInfo) -> QuestionInfo:
+    """Return an open question with asterisks for the secrets of its call."""
+    if not (question.arguments and (names := secret_names(question.payload_schema))):
+        return question
+    return replace(
+        question,
+        question=masked_text(question.question, names),
+        arguments=masked_text(question.arguments, names),
+        answers=tuple(
+            replace(answer, payload=masked_answer(answer.payload.encode(), names).decode())
+            for answer in question.answers
+        ),
+    )
+
+
+def _may_show_a_call(part: Any) -> bool:
+    if isinstance(part, Sequence):
+        return any(map(_may_show_a_call, part))
+    if isinstance(part, JournalEntry):
+        return role_of(part) in _WITH_ARGUMENTS or _may_show_a_call(part.signals)
+    return b'"arguments"' in (part.payload or b"")
+
+
+async def _names_in_run(engine: Engine, execution_id: str) -> frozenset[str]:
+    store = engine.store
+    execution = await load_one(store, Execution, execution_id)
+    names = frozenset(execution.secret_arguments if execution else ())
+    # Releases up to 0.3.0 kept the names only in the waitpoints' schemas.
+    rows = await store.read_index(indexes.WAITPOINTS, execution_id, limit=WAITPOINTS_MAX, descending=True)
+    waitpoints = await load_all(store, Waitpoint, (f"{execution_id}/{one}" for one in members(rows)))
+    calls = (one for one in waitpoints if one.question is not None and one.question.arguments)
+    return names.union(*(secret_names(one.payload_schema) for one in calls))
+
+
+def _masked(part: Any, names: frozenset[str]) -> Any:
+    """Mask a journal entry, a signal, or a tuple of either."""
+    if isinstance(part, Sequence):
+        return tuple(_masked(item, names) for item in part)
+    if not isinstance(part, JournalEntry):
+        return replace(part, payload=part.payload and masked_answer(part.payload, names))
+    if (role := role_of(part)) in _WITH_ARGUMENTS:
+        # A worker written in another language may record any bytes.
+        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+            data, encoding = msgspec.msgpack.decode(part.value or b"", type=tuple[bytes, str])
+            stored = msgspec.json.decode(data) if role is Role.QUESTION else data.decode()
+            if (shown := _masked_texts(stored, names)) != stored:
+                data = msgspec.json.encode(shown) if role is Role.QUESTION else shown.encode()
+                return replace(part, value=msgspec.msgpack.encode((data, encoding)))
+    if (signals := _masked(part.signals, names)) == part.signals:
+        return part
+    return replace(part, signals=signals, value=msgspec.msgpack.encode(signals))  # A wait has them twice.
+
+
+def _masked_texts(value: Any, names: frozenset[str]) -> Any:
+    if isinstance(value, dict):
+        return {key: _masked_texts(item, names) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_masked_texts(item, names) for item in value]
+    return masked_text(value, names) if isinstance(value, str) else value
