@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import html
 import io
 import json
 import logging
@@ -240,6 +241,7 @@ HARMLESS = {
     "our JSON": lambda: [output(JsonLines(), bool)],
     "no message": lambda: [output(logging.Formatter("%(levelname)s"), bool)],
     "colours": lambda: [output(Rewriting(lambda line: re.sub(r"(\w+)", "\x1b[1m\\1\x1b[0m", line)))],
+    "HTML": lambda: [output(Rewriting(html.escape))],
     "one line": lambda: [output(Rewriting(ascii))],
     "prefixes": lambda: [output(Rewriting(lambda line: line.replace("\n", "\ntill | ")))],
     "no format": lambda: [output(kind=Sending)],

@@ -4,7 +4,6 @@ Formatters add fields, escape characters and lay tracebacks out in their own way
 anything. So texts are compared by their words.
 """
 
-import html
 import json
 import logging
 import re
@@ -20,6 +19,7 @@ from flowfabric.util.redaction import MASK
 _WORD: Final = re.compile(r"\w+")
 _COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
 _ESCAPE: Final = re.compile(r"\\(?:(x[\da-fA-F]{2}|u[\da-fA-F]{4}|U000[\da-f]{5})|[bfnrt\\])")
+_ENTITY: Final = re.compile(r"&(?:amp|lt|gt|quot|#x27|#3[49]);")
 _TRACE_START: Final = re.compile(r"\n(?=[ +]*(?:Exception Group )?Traceback \(most recent call last\))")
 _TRACE_HEADING: Final = re.compile(
     r"(Exception Group )?Traceback \(most|During handling of the above|The above exception was|[-+]+[ \d.]*-"
@@ -121,7 +121,7 @@ class _Line:
 
     @cached_property
     def _readings(self) -> list[str]:
-        texts = {self.text, _unescaped(self.text), html.unescape(self.text)}
+        texts = {self.text, _unescaped(self.text), _ENTITY.sub(" ", self.text)}
         return [f" {' '.join(_words(text))} " for text in texts]
 
 

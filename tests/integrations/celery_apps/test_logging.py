@@ -75,6 +75,30 @@ def test_the_handler_of_a_program_that_runs_a_worker_keeps_the_line_too(tmp_path
     assert (billed(tmp_path / "root.log"), billed(tmp_path / "worker.log")) == ([LINE], ["- billed"])
 
 
+MASKING = """
+import logging
+
+class Masking(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("4242", "[card]")
+
+def add_file(logger, **_):
+    logger.addHandler(handler := logging.FileHandler("root.log"))
+    handler.setFormatter(Masking())
+
+signals.after_setup_logger.connect(add_file)
+"""
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_what_an_added_handler_masks_is_masked_in_the_store(tmp_path, pool):
+    with worker(tmp_path, MASKING + POOLS[pool]) as running:
+        running.ask("logging.getLogger('shop').warning('billed 4242')")
+        running.stop()
+        [run] = running.ff.runs()
+        assert [record.message for record in run.logs() if record.logger == "shop"] == ["billed [card]"]
+
+
 INDEXES = """
 import billiard, multiprocessing
 from celery.utils.log import current_process_index
