@@ -17,7 +17,6 @@ class Code(Enum):
     ARGUMENT_CHANGED = "A step has changed its arguments or its handler's variables, which a re-run lacks."
     ERROR_DATA_LOST = "A step's exception is stored without some of its attributes."
     INPUT_IGNORED = "A run has a stored input, but its handler takes none."
-    CODEC_SKIPPED = "A database step's result is stored without an async codec."
     VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."
 
     # Steps and waits
