@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -17,7 +17,6 @@ from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
-from tests.support.editions import earlier_workers
 from tests.support.simulations import everywhere
 from tests.support.untyped import ROW
 
@@ -385,7 +384,7 @@ async def test_a_sync_function_in_the_loop_is_refused_with_an_async_codec(databa
 @pytest.mark.central
 @only("sqlite")
 @pytest.mark.parametrize("case", ["no result", "a thread", "an earlier release"])
-async def test_an_async_codec_refuses_no_other_sync_function(database, case):
+async def test_an_async_codec_refuses_no_other_sync_function(database, case, monkeypatch, caplog):
     ff = FlowFabric("memory://", codec=AsyncReverse())
 
     def pay_silently(session):
@@ -396,9 +395,11 @@ async def test_an_async_codec_refuses_no_other_sync_function(database, case):
         function = database.once(task, pay_silently if case == "no result" else pay)
         await task.step("pay", partial(asyncio.to_thread, function) if case == "a thread" else function)
 
-    with earlier_workers() if case == "an earlier release" else nullcontext():
-        async with simulate(ff):
-            await (await ff.submit(checkout)).result()
+    if case == "an earlier release":
+        monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 6)
+    async with simulate(ff):
+        await (await ff.submit(checkout)).result()
+    assert ("stored without the codec" in caplog.text) == (case == "an earlier release")
     assert database.counts() == (1, 1)
 
 

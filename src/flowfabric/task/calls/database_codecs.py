@@ -5,6 +5,7 @@
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
 from typing import Any
@@ -18,6 +19,8 @@ from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.errors import InvalidInput
 from flowfabric.reruns.branches import active_branch
+
+log = logging.getLogger("flowfabric.worker")
 
 type Wait = Callable[[Coroutine[Any, Any, Any]], Any]
 """A function that awaits a coroutine from sync code without blocking the event loop."""
@@ -94,6 +97,7 @@ class RowCodecs(Codecs):
                 awaitable.close()
             if not (is_encoding and self._may_skip):
                 raise _cannot_await(name)
+            log.warning("a row of once(...) is stored without the codec %r, as when its run began", name)
             return None
 
         async def awaited() -> Any:

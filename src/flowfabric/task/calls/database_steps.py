@@ -12,6 +12,7 @@ from types import NoneType
 from typing import Any, Final
 
 from flowfabric.codec import Undecodable
+from flowfabric.contracts.journal import FORMAT_7
 from flowfabric.core.journal.contract import type_misfit
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.exceptions import Fatal
@@ -60,7 +61,7 @@ class DatabaseStep:
         self._returns = return_type(function)
         codecs = self._runtime.leased.engine.codecs
         # A run ends by the rules of the release that began it, which stored such rows without the codec.
-        may_skip = self._runtime.claim.has_earlier_rules
+        may_skip = self._runtime.claim.journal_format < FORMAT_7
         self._codecs = (
             None if codecs is None else RowCodecs(codecs, self._runtime.run.loop, wait, may_skip=may_skip)
         )
