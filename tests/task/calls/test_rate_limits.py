@@ -385,7 +385,8 @@ async def test_a_hold_delays_every_call_for_at_most_five_minutes(sim, duration, 
     assert (await budget.status()).held_until == listed.held_until == held_until
     for run in await ff.submit_many(ask, [ask.bind(name) for name in "abc"]):
         await run.result()
-    assert [at for _, at, _ in calls] == [end] * 3
+    gap = 12.96 if end else 0
+    assert [at for _, at, _ in calls] == pytest.approx([end, end + gap, end + 2 * gap])
     assert (await budget.status()).held_until is None
 
 

@@ -129,6 +129,19 @@ class RoomPromise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     """Whether the execution has yet to be woken, because the amounts did not fit."""
 
 
+class Pacing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The spacing of a budget's calls after a hold. Gaps can be shorter than a millisecond."""
+
+    until: int
+    """The time at which the budget will have been idle for a window, unless executions wait for it."""
+    turns_us: dict[str, int] = {}
+    """For each dimension, the time of the next turn."""
+    grants_us: dict[str, int] = {}
+    """For each dimension, the earliest time of the next grant."""
+    costs: dict[str, tuple[int, int]] = {}
+    """For each dimension, the amounts that recent calls have spent and have reserved."""
+
+
 class BudgetUsage(Record):
     """A budget's usage in the current period, which is the sum of that period's ledgers."""
 
@@ -155,6 +168,8 @@ class BudgetUsage(Record):
     """The room that is kept for executions, in the order of their turns. It is no part of ``usage``."""
     has_waiters: bool = False
     """Whether the latest attempt to wake executions left some waiting."""
+    pacing: Pacing | None = None
+    """Set by a hold, and removed by the first reservation after it has ended."""
 
     @property
     def identity(self) -> str:

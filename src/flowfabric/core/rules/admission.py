@@ -373,7 +373,9 @@ def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settle
         usage = stored_usage(work, budget)
         if usage.has_waiters != args.has_waiters:
             work.edit(get_usage(work, budget)).has_waiters = args.has_waiters
-        budget.waking_at = next_check_at(budget, usage, work.now, has_waiters=args.has_waiters)
+        budget.waking_at = next_check_at(
+            budget, usage, work.now, has_waiters=args.has_waiters, checked_at=args.checked_at
+        )
     if args.cancelled:
         budget.cancelling_at = None
     return Settled(action="done")

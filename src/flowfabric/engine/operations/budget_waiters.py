@@ -32,6 +32,8 @@ from flowfabric.engine.outages import is_locked
 lazy from flowfabric.engine.context import OutboxContext
 
 PAGE: Final = 100
+PACED_PAGE: Final = 3
+"""The size of the first page in a paced budget, which usually wakes one execution at a time."""
 _DONE: Final = Settled(action="done")
 
 
@@ -49,12 +51,13 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
     if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
         return False
     budget_id, cancelled, woken, has_waiters = budget.budget_id, [], [], False
+    now = await store.now() if budget.per_ms else 0
     if budget.cancelling_at is not None:
         rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
         commands = [CancelForBudgetArgs(execution_id=member, budget_id=budget_id) for member in members(rows)]
         cancelled = await engine.execute_unrestricted(commands, actor=ACTOR)
     if budget.waking_at is not None and (usage := await load_one(store, BudgetUsage, identity)):
-        waker = _Waker(engine, budget, usage)
+        waker = _Waker(engine, budget, usage, now)
         await waker.wake_page()
         woken, has_waiters = waker.results, await waker.has_waiters()
     settling = SettleBudgetHeadroomArgs(
@@ -63,6 +66,7 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
         woken=budget.waking_at is not None and len(woken) < PAGE and not any_failed(woken),
         cancelled=budget.cancelling_at is not None and len(cancelled) < PAGE and not any_failed(cancelled),
         has_waiters=has_waiters,
+        checked_at=now,
     )
     is_settled = (settling.woken or settling.cancelled) and await execute_one(engine, settling) == _DONE
     if refusal := next(filter(is_locked, cancelled + woken), None):
@@ -73,8 +77,9 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
 class _Waker:
     """One attempt to wake a page of a budget's waiting executions."""
 
-    def __init__(self, engine: OutboxContext, budget: Budget, usage: BudgetUsage) -> None:
-        self._engine, self._budget, self._usage = engine, budget, usage
+    def __init__(self, engine: OutboxContext, budget: Budget, usage: BudgetUsage, now: int) -> None:
+        self._engine, self._budget, self._usage, self._now = engine, budget, usage, now
+        self._page = PAGE if usage.pacing is None else PACED_PAGE
         self._offered: set[str] = set()
         self._parked = ParkedWaiters(engine.store, budget.budget_id)
         self._is_full = False
@@ -92,7 +97,8 @@ class _Waker:
         else:
             is_open_to_all = bool(await self._fitting_rows(1)) and await self._serve_turns([], PAGE)
         while is_open_to_all and len(self.results) < PAGE:
-            is_open_to_all = await self._serve_turns([], PAGE - len(self.results))
+            count = min(self._page + len(self.results), PAGE - len(self.results))
+            is_open_to_all = await self._serve_turns([], count)
         # These rows reach past the executions that were passed over, and those to which 0.2.0 gave no turn.
         while not self._is_full and len(self.results) < PAGE:
             ids = [one for one in members(await self._fitting_rows(PAGE)) if one not in self._offered]
@@ -114,12 +120,13 @@ class _Waker:
         ids = [promise.execution_id for promise in usage.promises if promise.is_waiting]
         loaded = await self._load(ids)
         first = {one: calls[0] for one in ids if one in loaded and (calls := self._calls(loaded[one]))}
-        absent, now = tuple(one for one in ids if one not in first), await engine.store.now()
+        absent = tuple(one for one in ids if one not in first)
         executions = [loaded[one] for one in first]
-        if any(lacking_dimensions(budget, usage, wanted, now) for wanted in first.values()):
-            await self._offer(executions, absent)
+        if any(lacking_dimensions(budget, usage, wanted, self._now) for wanted in first.values()):
+            for execution_id in await self._offer(executions, absent):
+                engine.rounds.serve(self._turn_of(loaded[execution_id]))
             return not self._is_full
-        count = PAGE
+        count = self._page
         for execution in executions:
             engine.rounds.serve(self._turn_of(execution))
             # Read about as many as fit, and the one after them, which gets the next promise.

@@ -23,7 +23,9 @@ from flowfabric.core.rules.budgets.manage import (
     next_reset_at,
     open_or_close,
     schedule_wake,
+    usage_keys,
 )
+from flowfabric.core.rules.budgets.pacing import begin_pacing
 from flowfabric.core.rules.budgets.usage import added, charge, ledger_of, negated
 lazy from flowfabric.core.work import Work
 
@@ -58,9 +60,11 @@ def _expire(work: Work, budget: Budget) -> None:
         open_or_close(work, budget, usage)
 
 
-@rule(HoldBudgetArgs, subject=budget_subject, idempotent=False)
+@rule(HoldBudgetArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
 def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
-    """Grant no reservation for a time. Only the start of a hold is logged, as every refused call extends it.
+    """Grant no reservation for a time, and pace the calls after it.
+
+    Only the start of a hold is logged, as every refused call extends it.
 
     Raises:
         BudgetNotFound: the budget does not exist.
@@ -79,6 +83,7 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
     if until > (earlier or work.now):
         budget = work.edit(budget)
         budget.held_until = until
+        begin_pacing(budget, work.edit(get_usage(work, budget)), work.now)
         schedule_wake(budget, min(until, budget.waking_at or until))
         if earlier is None:
             log_budget_action(work, budget, "budget_held", until=until, reason=args.reason)

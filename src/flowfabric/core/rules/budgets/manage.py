@@ -128,7 +128,7 @@ def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
 
 def split_usage(work: Work, budget: Budget, usage: BudgetUsage, typical: dict[str, int]) -> None:
     """Split a budget's usage if it is contended and far from its limits. ``usage`` must be editable."""
-    is_queued = usage.stalled or usage.has_waiters or (budget.per_ms and usage.promises)
+    is_queued = usage.stalled or usage.has_waiters or (budget.per_ms and (usage.promises or usage.pacing))
     if should_split(work, usage) and budget.closed_at is None and not is_queued:
         split(work, usage, quiet_room(budget, usage), typical, in_use=usage.usage)
 
@@ -252,6 +252,7 @@ def begin_period(work: Work, budget: Budget) -> None:
     budget.joining_at = work.now + LEDGERS_JOINED_EVERY_MS
     usage = work.edit(get_usage(work, budget))
     usage.usage, usage.reserved, usage.stalled, usage.expiring = {}, {}, {}, ()
+    usage.pacing = None
     usage.revision += 1
     usage.last_breach_at, usage.last_breach_dimension = None, ""
     open_or_close(work, budget, usage)

@@ -26,6 +26,7 @@ from flowfabric.core.commands import OfferRoomArgs, RoomOffered, RoomWanted
 from flowfabric.core.records import Budget, BudgetUsage, RoomPromise, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.budgets.manage import fits, get_usage, schedule_wake, slice_ms
+from flowfabric.core.rules.budgets.pacing import after_grant, after_turn, grant_times, pacing_of, turn_times
 lazy from flowfabric.core.work import Work
 
 PROMISE_MS: Final = 5_000
@@ -34,6 +35,8 @@ RECHECK_MS: Final = 60_000
 """The longest time between checks that an execution for which room is kept still waits."""
 PROMISES_MAX: Final = 200
 """The maximum number of executions with a promise. Others are woken once half of them have reserved."""
+TURN_CHECK_MS_MIN: Final = 20
+"""The shortest time between checks for the turns of a paced budget, so that short gaps share a check."""
 
 
 def live_promises(usage: BudgetUsage, now: int) -> list[RoomPromise]:
@@ -46,7 +49,7 @@ def taken_before(
 ) -> Counter[str]:
     """Return the usage together with the promises before an execution's own, or with all if it has none."""
     taken = Counter(usage.usage)
-    for promise in takewhile(lambda promise: promise.execution_id != execution_id, promises):
+    for promise in _ahead(promises, execution_id):
         taken.update({name: amount * promise.calls for name, amount in promise.amounts.items()})
     return taken
 
@@ -56,7 +59,29 @@ def lacking_dimensions(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, n
     promises = live_promises(usage, now) if budget.per_ms and not wanted.is_nested else []
     taken = taken_before(promises, usage, wanted.execution_id) if promises else usage.usage
     lacking = _lacking(budget, usage, taken, wanted.amounts)
+    lacking = lacking or [name for name, at in paced_times(budget, usage, wanted, now).items() if at > now]
     return lacking if budget.hold_end(now) is None else lacking or [*budget.hard_limits] or ["any"]
+
+
+def paced_times(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> dict[str, int]:
+    """Return the time in each dimension from which the budget's pacing allows a reservation."""
+    if (pacing := pacing_of(budget, usage, now)) is None:
+        return {}
+    promises, grants = live_promises(usage, now), grant_times(budget, pacing, wanted.amounts)
+    if _has_turn(promises, wanted):
+        return grants
+    ahead = () if wanted.is_nested else _ahead(promises, wanted.execution_id)
+    turns = turn_times(budget, pacing, wanted.amounts, ahead)
+    return {name: max(at, turns[name]) for name, at in grants.items()}
+
+
+def pace_grant(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> None:
+    """Count a reservation in the pacing, before it uses its promise. ``usage`` must be an editable copy."""
+    if (pacing := pacing_of(budget, usage, now)) is not None:
+        if not _has_turn(live_promises(usage, now), wanted):
+            pacing = after_turn(budget, pacing, wanted.amounts, now)
+        pacing = after_grant(budget, pacing, wanted.amounts, now)
+    usage.pacing = pacing
 
 
 def unknown_amounts(budget: Budget) -> dict[str, int]:
@@ -80,10 +105,12 @@ def note_waiter(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
     elif wanted.execution_id in promises or ((stays or is_first) and len(promises) < PROMISES_MAX):
         promises[wanted.execution_id] = _promise(wanted, work.now + lifetime_ms, is_waiting=True)
     usage.promises = tuple(promises.values())
-    check_at = next_check_at(budget, usage, work.now, has_waiters=True)
+    check_at = next_check_at(budget, usage, work.now, has_waiters=True, checked_at=work.now)
     if check_at is not None and (budget.waking_at is None or check_at < budget.waking_at):
         schedule_wake(work.edit(budget), check_at)
-    return work.now + (lifetime_ms // 2 if stays else min(budget.per_ms, RECHECK_MS))
+    retry_at = work.now + (lifetime_ms // 2 if stays else min(budget.per_ms, RECHECK_MS))
+    paced_at = max(paced_times(budget, usage, wanted, work.now).values(), default=0)
+    return min(retry_at, paced_at) if paced_at > work.now and wanted.execution_id in promises else retry_at
 
 
 def use_promise(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> None:
@@ -111,11 +138,26 @@ def use_promise(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
         schedule_wake(work.edit(budget), work.now)
 
 
-def next_check_at(budget: Budget, usage: BudgetUsage, now: int, *, has_waiters: bool) -> int | None:
-    """Return the time at which waiting executions may fit although the usage has not dropped, if any."""
+def next_check_at(
+    budget: Budget, usage: BudgetUsage, now: int, *, has_waiters: bool, checked_at: int
+) -> int | None:
+    """Return the time at which waiting executions may fit although the usage has not dropped, if any.
+
+    The turns up to ``checked_at`` have already been offered.
+    """
     if not (has_waiters or budget.per_ms):
         return None
-    times = [promise.until for promise in live_promises(usage, now)]
+    promises = live_promises(usage, now)
+    times = [promise.until for promise in promises]
+    waiting = [promise for promise in promises if promise.is_waiting]
+    if pacing := pacing_of(budget, usage, now):
+        turns = [
+            max(turn_times(budget, pacing, promise.amounts, waiting[:place]).values(), default=0)
+            for place, promise in enumerate(waiting)
+        ]
+        if has_waiters and not waiting:
+            turns += turn_times(budget, pacing, unknown_amounts(budget), ()).values()
+        times += [max(at, now + TURN_CHECK_MS_MIN) for at in turns if at > checked_at]
     if budget.per_ms and has_waiters:
         times.append(now + _check_ms(budget))  # The first may have been cancelled.
     return min(filter(None, [*times, budget.hold_end(now)]), default=None)
@@ -135,8 +177,16 @@ def offer_room(work: Work, args: OfferRoomArgs) -> RoomOffered:
     if budget is None or budget.closed_at is not None:
         return RoomOffered(execution_ids=(), is_full=True)
     usage = get_usage(work, budget)
-    offer = _offer_in_order if budget.per_ms else _offer_to_any
-    chosen, promises, is_full = offer(budget, usage, args.waiters, work.now)
+    if budget.per_ms:
+        line = _Line(budget, usage, work.now)
+        for wanted in args.waiters:
+            line.offer(wanted)
+        chosen, promises, is_full = line.chosen, tuple(line.promises.values()), line.is_full
+        if line.pacing != usage.pacing:
+            usage = work.edit(usage)
+            usage.pacing = line.pacing
+    else:
+        (chosen, promises), is_full = _offer_to_any(budget, usage, args.waiters, work.now), False
     soon = work.now + _check_ms(budget)
     promises = tuple(
         replace(one, until=min(one.until, soon)) if one.execution_id in args.absent else one
@@ -147,58 +197,70 @@ def offer_room(work: Work, args: OfferRoomArgs) -> RoomOffered:
     return RoomOffered(execution_ids=tuple(chosen), is_full=is_full)
 
 
-def _offer_in_order(
-    budget: Budget, usage: BudgetUsage, waiters: Iterable[RoomWanted], now: int
-) -> tuple[list[str], tuple[RoomPromise, ...], bool]:
-    """Choose executions up to the first one that does not fit, which gets a promise for later."""
-    promises = {promise.execution_id: promise for promise in live_promises(usage, now)}
-    chosen, is_held, is_full = [], budget.hold_end(now) is not None, False
-    for wanted in waiters:
-        execution_id = wanted.execution_id
-        if execution_id in chosen:
-            _add_call(budget, usage, promises, wanted, is_full=is_full)
-            continue
-        taken = taken_before(() if wanted.is_nested else promises.values(), usage, execution_id)
+class _Line:
+    """An offer in a budget with ``per``. It ends at the first call that does not fit, which gets a promise."""
+
+    def __init__(self, budget: Budget, usage: BudgetUsage, now: int) -> None:
+        self._budget, self._usage, self._now = budget, usage, now
+        self.promises = {promise.execution_id: promise for promise in live_promises(usage, now)}
+        self.pacing = pacing_of(budget, usage, now)
+        self.chosen: list[str] = []
+        self.is_full = False
+
+    def offer(self, wanted: RoomWanted) -> None:
+        """Choose a call's execution, keep room for it, or pass over it."""
+        budget, usage, now = self._budget, self._usage, self._now
+        promises, execution_id = self.promises, wanted.execution_id
+        if execution_id in self.chosen:
+            self._add_call(wanted)
+            return
+        ahead = [] if wanted.is_nested else _ahead(promises.values(), execution_id)
         amounts = wanted.amounts or unknown_amounts(budget)
-        has_room = not (is_held or _lacking(budget, usage, taken, amounts))
+        has_room = budget.hold_end(now) is None and self._fits(amounts, ahead)
+        has_turn = _has_turn(promises.values(), wanted)
         if _is_too_large(budget, wanted) or (has_room and (wanted.is_parked or not wanted.amounts)):
             promises.pop(execution_id, None)
-            chosen.append(execution_id)
+            self.chosen.append(execution_id)
         elif not (has_room or _may_keep_room(budget, usage, wanted)):
             promises.pop(execution_id, None)
-        elif execution_id not in promises and (is_full or len(promises) >= PROMISES_MAX):
-            is_full = True
-        elif has_room:
+        elif execution_id not in promises and (self.is_full or len(promises) >= PROMISES_MAX):
+            self.is_full = True
+        elif has_room and (has_turn or self._take_turn(amounts, ahead)):
             # Its other budgets may make it wait again, and it would never find room in all at once.
             until = now + PROMISE_MS + (RECHECK_MS if wanted.follows_others else 0)
             promises[execution_id] = _promise(wanted, until, is_waiting=False)
-            chosen.append(execution_id)
+            self.chosen.append(execution_id)
         else:
-            is_full, known = True, promises.get(execution_id)
+            self.is_full, known = True, promises.get(execution_id)
             # A promise is renewed only shortly before its end, so that most offers write nothing.
             is_kept = known is not None and known.is_waiting and known.until > now + RECHECK_MS
             if not is_kept:
                 promises[execution_id] = _promise(wanted, now + RECHECK_MS + PROMISE_MS, is_waiting=True)
-    return chosen, tuple(promises.values()), is_full
 
+    def _add_call(self, wanted: RoomWanted) -> None:
+        """Extend a woken execution's promise to another of its calls, if that fits beside all promises."""
+        own = self.promises.get(wanted.execution_id)
+        if own is not None and not self.is_full:
+            amounts = dict(Counter(own.amounts) | Counter(wanted.amounts))
+            promises = (self.promises | {own.execution_id: replace(own, amounts=amounts)}).values()
+            if self._fits(amounts, promises) and self._take_turn(amounts, promises):
+                self.promises[own.execution_id] = replace(own, amounts=amounts, calls=own.calls + 1)
 
-def _add_call(
-    budget: Budget, usage: BudgetUsage, promises: dict[str, RoomPromise], wanted: RoomWanted, *, is_full: bool
-) -> None:
-    """Extend a woken execution's promise to another of its calls, if that fits beside all promises."""
-    own, taken = promises.get(wanted.execution_id), taken_before(promises.values(), usage, None)
-    if own is not None and not is_full:
-        amounts = dict(Counter(own.amounts) | Counter(wanted.amounts))
-        taken.update(
-            {name: (amount - own.amounts.get(name, 0)) * own.calls for name, amount in amounts.items()}
-        )
-        if not _lacking(budget, usage, taken, amounts):
-            promises[wanted.execution_id] = replace(own, amounts=amounts, calls=own.calls + 1)
+    def _fits(self, amounts: dict[str, int], ahead: Iterable[RoomPromise]) -> bool:
+        return not _lacking(self._budget, self._usage, taken_before(ahead, self._usage, None), amounts)
+
+    def _take_turn(self, amounts: dict[str, int], ahead: Iterable[RoomPromise]) -> bool:
+        """Take a call's turn in a paced budget, and return False if it has not come yet."""
+        if self.pacing is not None:
+            if any(at > self._now for at in turn_times(self._budget, self.pacing, amounts, ahead).values()):
+                return False
+            self.pacing = after_turn(self._budget, self.pacing, amounts, self._now)
+        return True
 
 
 def _offer_to_any(
     budget: Budget, usage: BudgetUsage, waiters: Iterable[RoomWanted], now: int
-) -> tuple[list[str], tuple[RoomPromise, ...], bool]:
+) -> tuple[list[str], tuple[RoomPromise, ...]]:
     """Choose the executions that fit, and pass over the others."""
     promises = [promise for promise in usage.promises if promise.until > now - PROMISE_MS]
     # Executions that leave their room unused may spend nothing. Those that wait for the budget to open must
@@ -224,7 +286,16 @@ def _offer_to_any(
             until = promises[-1].until
             promised.update(promises.pop().amounts)
         promises.append(RoomPromise(amounts=dict(+promised), until=until))
-    return chosen, tuple(promises), False
+    return chosen, tuple(promises)
+
+
+def _ahead(promises: Iterable[RoomPromise], execution_id: str | None) -> list[RoomPromise]:
+    return list(takewhile(lambda promise: promise.execution_id != execution_id, promises))
+
+
+def _has_turn(promises: Iterable[RoomPromise], wanted: RoomWanted) -> bool:
+    """Return whether an execution has taken a turn when it was woken."""
+    return any(one.execution_id == wanted.execution_id and not one.is_waiting for one in promises)
 
 
 def _lacking(budget: Budget, usage: BudgetUsage, taken: dict[str, int], amounts: dict[str, int]) -> list[str]:

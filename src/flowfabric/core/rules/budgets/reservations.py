@@ -58,7 +58,8 @@ from flowfabric.core.rules.budgets.manage import (
     split_usage,
     stored_usage,
 )
-from flowfabric.core.rules.budgets.promises import lacking_dimensions, note_waiter, use_promise
+from flowfabric.core.rules.budgets.pacing import after_release, after_settlement
+from flowfabric.core.rules.budgets.promises import lacking_dimensions, note_waiter, pace_grant, use_promise
 from flowfabric.core.rules.budgets.stalls import EnclosingBlocks
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
@@ -148,6 +149,8 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         wanted = replace(wanted, is_nested=enclosing.hold_room)
         if lacking_dimensions(budget, usage, wanted, work.now):
             return _refuse(work, budget, usage, wanted, args=args, enclosing=enclosing)
+    if isinstance(usage, BudgetUsage) and usage.pacing:
+        pace_grant(budget, usage, wanted, work.now)
     if isinstance(usage, BudgetUsage) and usage.promises and any(amounts.values()):
         use_promise(work, budget, usage, wanted)
     if isinstance(usage, BudgetUsage) and usage.stalled:
@@ -203,6 +206,12 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     if not reservation.has_lapsed:
         _unreserve(usage, reservation)
     _remove_reservation(ledger, reservation)
+    if isinstance(usage, BudgetUsage) and usage.pacing:
+        usage.pacing = (
+            after_settlement(usage.pacing, reservation.amounts, spent)
+            if args.spent
+            else after_release(budget, usage.pacing, reservation.amounts)
+        )
     _change_usage(work, budget, usage, deltas, typical=reservation.amounts)
     charge(ledger, deltas)
     if isinstance(usage, BudgetUsage):
