@@ -214,6 +214,7 @@ class BudgetHeld(Outcome, tag="Held"):
     """The budget grants no reservation before ``held_until``."""
 
     held_until: TimestampMs
+    """The end of the hold, or 0 if the budget was left alone."""
 
 
 class HoldBudgetArgs(Command[BudgetHeld]):
@@ -228,6 +229,8 @@ class HoldBudgetArgs(Command[BudgetHeld]):
 
     A budget without ``per`` is then left alone instead of refusing the command.
     """
+    is_requested: bool = True
+    """Whether the provider has asked for the pause. Otherwise only a budget whose calls wait is held."""
 
 
 class BudgetStatus(Value):

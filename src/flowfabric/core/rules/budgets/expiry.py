@@ -7,7 +7,7 @@ provider between those two, so the limit holds in every window that the provider
 from collections import Counter
 
 from flowfabric import errors
-from flowfabric.contracts.budgets import BudgetHeld, HoldBudgetArgs
+from flowfabric.contracts.budgets import BudgetHeld, HoldBudgetArgs, OnHardLimit
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.core.commands import RollBudgetArgs, Settled
 from flowfabric.core.records import EXPIRED, Budget, BudgetUsage, key_for
@@ -70,8 +70,8 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
         budget = get_budget(work, args.budget_id)
     else:
         budget = budget_of(work, work.execution(args.execution_id, unchecked=True), args.budget_id)
-        if not budget.per_ms:
-            return BudgetHeld(held_until=work.now)
+        if not (budget.per_ms and (args.is_requested or budget.on_hard_limit is OnHardLimit.PAUSE)):
+            return BudgetHeld(held_until=0)
     if not budget.per_ms:
         rule_text = "a budget with per, because only that kind is held; to stop its runs, pause their lane"
         raise errors.InvalidInput(field="budget", value=budget.name or budget.budget_id, rule=rule_text)
