@@ -82,6 +82,10 @@ class FailedTry(Value):
     """Whether the error itself specified when to retry, as ``Retry(after=...)`` does."""
     omitted: Amount = 0
     """The number of earlier tries that this entry stands for too. It replaces an entry with fewer."""
+    free: Amount = 0
+    """How many of the tries up to ``number`` have used no retry, because their 429 has held a budget."""
+    refused_since: TimestampMs | None = None
+    """The time of the first of those."""
 
 
 class FailedStep(Value):

@@ -381,6 +381,11 @@ class ClaimedWork(Value):
         return self.edition < EDITION
 
     @property
+    def waits_end_at(self) -> int | None:
+        """The deadline that a wait of the handler must not pass. A rollback has none."""
+        return self.execution_deadline_at if self.rollback is None else None
+
+    @property
     def has_fixed_result(self) -> bool:
         """Whether the handler has returned already, so that only its ``on_end`` functions remain."""
         return self.rollback is not None and self.rollback.outcome is TerminalOutcome.SUCCESS

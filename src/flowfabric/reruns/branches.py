@@ -111,13 +111,14 @@ class Try(CancelScope):
         shielded_task: the asyncio task of this try, if a cancellation of the run waits for it.
         open_waits: the number of waits in such a try.
         thread: the id of the thread that runs the step's function, if ``asyncio.to_thread`` has chosen it.
+        pause_ms: the pause for which a provider's 429 in this try has held a budget, if one has.
         timeout: the ``StepTimeout`` that outlasts suspensions, while a try with a timeout runs.
     """
 
     in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
     outlasts_caller = is_unrecorded = False
     shielded_task: asyncio.Task[Any] | None = None
-    open_waits = thread = 0
+    open_waits = thread = pause_ms = 0
     timeout: Any = None
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:

@@ -110,6 +110,11 @@ class Integration:
         return self._runtime.claim.journal_format < FORMAT_4
 
     @property
+    def deadline_at(self) -> int | None:
+        """The time at which the run expires, unless it has no deadline or is rolling back."""
+        return self._runtime.claim.waits_end_at
+
+    @property
     def is_in_order(self) -> bool:
         """Whether the current code makes its calls in the same order in every run, unlike a thread pool."""
         return self._runtime.journal.branch().is_calling

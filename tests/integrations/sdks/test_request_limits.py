@@ -241,9 +241,10 @@ async def test_a_fallback_model_counts_each_model_and_holds_for_the_first(ff, si
     async def chat(task: Task):
         await run_agent(task, agent, "Hi")
 
-    await (await ff.submit(chat)).wait()
+    await ff.submit(chat)
+    await sim.advance(1)
     status = await budget.status()
-    assert (status.usage["requests"], await seconds_held(sim, budget)) == (requests, 20)
+    assert (status.usage["requests"], await seconds_held(sim, budget)) == (requests, 19)
 
 
 # Holds
@@ -291,13 +292,12 @@ async def test_a_429_holds_other_runs_until_its_time_has_passed(ff, sim, layers,
         (too_many(20), 19),
         (too_many(86_400), 299),
         ((429, {"retry-after": "20", "x-should-retry": "false"}), 19),
-        (too_many("soon"), None),
-        (too_many(0), None),
-        (429, None),
+        ((429, {"retry-after-ms": "20000"}), 19),
+        ((429, {"x-should-retry": "false"}), None),
         ((503, {"retry-after": "20"}), None),
     ],
 )
-async def test_only_a_429_with_a_time_holds_the_budget_of_an_enclosing_block(ff, sim, reply, held):
+async def test_a_429_holds_the_budget_of_an_enclosing_block(ff, sim, reply, held):
     provider, budget = Provider(reply), await ff.create_budget("models", hard=LIMITS, per=60)
 
     @ff.handler

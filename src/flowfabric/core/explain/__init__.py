@@ -16,7 +16,7 @@ from flowfabric.core.explain.budgets import with_awaited_budget
 from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
-from flowfabric.core.journal.roles import shown_parts
+from flowfabric.core.journal.roles import PAUSE_NAME, shown_parts
 from flowfabric.core.records import Execution, JournalRecord, execution_of_ticket
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.state import first_blocker, is_paused, is_terminal, public_state
@@ -42,6 +42,7 @@ def explain(facts: Facts) -> Explanation:
     reason = _with_pause(reason, execution)
     if facts.next_try is not None:
         reason = _with_next_try(reason, facts, facts.next_try)
+    reason = _with_provider_pause(reason, facts)
     if execution.has_fixed_result:
         reason = _with_on_end(reason, execution)
     elif execution.rollback is not None:
@@ -152,6 +153,13 @@ def _with_next_try(reason: Reason, facts: Facts, entry: JournalRecord) -> Reason
         reason, sentence, step=failed.step, failed_tries=failed.number, next_try_at=entry.wake_at
     )
     return replace(reason, names=(*reason.names, facts.retried_step))
+
+
+def _with_provider_pause(reason: Reason, facts: Facts) -> Reason:
+    if (ends_at := facts.pause_ends_at) is None:
+        return reason
+    sentence = f"The provider has refused a request, and the pause {PAUSE_NAME!r} ends {facts.soon(ends_at)}."
+    return _extended(reason, sentence, pause_ends_at=ends_at)
 
 
 def _with_left_steps(reason: Reason, facts: Facts) -> Reason:

@@ -100,6 +100,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The execution's open waitpoints."""
     next_try: JournalRecord | None = None
     """The journal entry of a step's failed try, if the execution is waiting to retry that step."""
+    pause_ends_at: int | None = None
+    """The end of the pause after a provider's refusal, if the execution is waiting for that."""
     left_steps: tuple[LeftStep, ...] = ()
     """The shielded steps that are not undone, if the execution has ended."""
     workers: tuple[WorkerRegistration, ...] = ()

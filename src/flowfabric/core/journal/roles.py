@@ -230,6 +230,8 @@ restart for every signal that an execution accepts.
 """
 
 ORDER_PREFIX: Final = "flowfabric order "
+PAUSE_NAME: Final = "Retry-After"
+"""The name of the sleep before ``http_client`` sends a refused request again."""
 INTERRUPTION_NAME: Final = "left at work"
 STATE_COPY_SUFFIX: Final = "[0] copy"
 LEFTOVERS_NAME: Final = f"flowfabric leftovers{STATE_COPY_SUFFIX}"

@@ -19,7 +19,7 @@ from flowfabric.core.explain import explain, named_executions
 from flowfabric.core.explain.facts import Facts
 from flowfabric.core.indexes import index_scope
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps, with_lost_steps
-from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
+from flowfabric.core.journal.roles import PAUSE_NAME, SUFFIXES, JournalKey, Role, step_title
 from flowfabric.core.records import (
     ChildGroup,
     CompensatingChildren,
@@ -93,6 +93,7 @@ async def explain_execution(
     child_groups = await add_shares(store, child_groups)
     waits_for_children = CHILDREN_FIRST in execution.blockers
     uses_lock = execution.lock is not None and execution.phase is not LifecyclePhase.TERMINAL
+    awaited = await _awaited_tries(engine, execution, suspension)
     facts = Facts(
         execution=under_lane(await with_declared_capabilities(engine, execution), lane),
         now=now,
@@ -109,7 +110,8 @@ async def explain_execution(
         else None,
         quota=await _quota_of_key(engine, execution),
         budget=await load_awaited_budget(engine, execution),
-        next_try=await _next_try(engine, execution, suspension),
+        next_try=next((entry for entry in awaited if entry.failed_try), None),
+        pause_ends_at=next((entry.wake_at for entry in awaited if not entry.failed_try), None),
         left_steps=await _left_steps(engine, execution),
         lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
         deadlock=await find_deadlock(store, execution) if uses_lock else (),
@@ -149,23 +151,29 @@ async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLim
     )
 
 
-async def _next_try(
+async def _awaited_tries(
     engine: Context, execution: Execution, suspension: Suspension | None
-) -> JournalRecord | None:
-    """Return the journal entry of the failed step that the execution is waiting to retry, or None."""
+) -> list[JournalRecord]:
+    """Return the entries of the failed tries and the providers' pauses that an execution waits for."""
     instants = [blocker.until_ms for blocker in execution.blockers]
     if suspension is not None:
         instants.append(suspension.timeout_at)
     if execution.continuation is not Continuation.RESUME or not any(instants):
-        return None
+        return []
     scope = index_scope(execution.execution_id, str(execution.journal_generation))
     rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
     tries = await load_all(
         engine.store,
         JournalRecord,
-        [member for member in members(rows) if member.endswith(SUFFIXES[Role.TRY])],
+        [member for member in members(rows) if member.endswith((SUFFIXES[Role.TRY], PAUSE_NAME))],
     )
-    return next((entry for entry in tries if entry.failed_try and entry.wake_at in instants), None)
+    return [
+        entry
+        for entry in tries
+        if entry.wake_at
+        and entry.wake_at in instants
+        and (entry.failed_try or step_title(entry.name) == PAUSE_NAME)
+    ]
 
 
 async def _left_steps(engine: Context, execution: Execution) -> tuple[LeftStep, ...]:

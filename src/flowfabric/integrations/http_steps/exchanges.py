@@ -1,6 +1,6 @@
 """One request as a step: reserving its cost, sending it, recording the response and sending it again.
 
-A request is not sent again after ``x-should-retry: false``, or after a write was redirected to a GET.
+A request is not sent again after a write was redirected to a GET; see ``resends`` for the other rules.
 Redirects count only afterwards, and so can exceed a limit. A re-run skips an SDK's pauses between tries; a
 sync handler skips only those whose length a header sets, because a thread's sleep cannot be shortened.
 """
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from flowfabric.codec import Unencodable
 from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import PAUSE_NAME
 from flowfabric.integrations.http_steps.credentials import (
     ROUTING_COOKIES,
     Credentials,
@@ -42,19 +43,24 @@ from flowfabric.integrations.http_steps.recordings import (
     restored,
     sent_request_of,
 )
+from flowfabric.integrations.http_steps.resends import (
+    RESENT_STATUSES,
+    Resend,
+    decide,
+    decide_as_recorded,
+    resend_in,
+)
 from flowfabric.integrations.http_steps.responses import build_response
 from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer, unsent_errors
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_in_thread
-from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.integration import Integration, PaidCall, UnrecordedAnswer, Variant
 from flowfabric.task.task import Task
+from flowfabric.util.retry_after import RETRY_LATER, SHOULD_RETRY, is_permanent, requested_pause_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
-RESENDS_MAX: Final = 5
-RESENT_STATUSES: Final = (429, 503)
 ANSWERLESS_STATUSES: Final = (202, 204)
 READ_IN_LOOP_BYTES_MAX: Final = 512 * 1024
 
@@ -113,6 +119,7 @@ class Exchange:
         self._client, self._receive, self._as_stream = client, receive, as_stream
         self._signer, self._request = signer, signer.original
         self._began = time.monotonic()
+        self._resends: list[Resend] = []
 
     async def response(self) -> Any:
         """Return the recorded or the live response, after any waits that the server asks for."""
@@ -121,7 +128,6 @@ class Exchange:
         if (unrecorded := self._settings.unrecorded.get(self._identity)) is not None:
             raise self._too_large(unrecorded) from unrecorded  # An SDK's retry would pay for it again.
 
-        resends = 0
         while True:
             transfer, raised = Transfer(self._library, request), None
             run.set_pause_spent(is_spent=False)
@@ -133,45 +139,50 @@ class Exchange:
             except FailedResponse as failure:
                 self._pass_failure_on(transfer)
                 transfer.raise_if_incomplete(failure)
-                response = await self._error_response(failure)
+                response, resend = await self._error_response(failure), resend_in(failure)
             except self._library.HTTPStatusError as error:  # from a response hook
                 self._pass_failure_on(transfer)
-                if run.has_old_journal or resends == RESENDS_MAX:
+                if run.has_old_journal:
                     raise
-                response, raised = error.response, error
+                response, resend, raised = error.response, resend_in(error), error
             except Exception:
                 self._pass_failure_on(transfer)
                 raise
 
-            delay_ms = await self._resend_delay_ms(response)
-            if delay_ms is None:
-                if raised is not None:
-                    raise raised
-                is_sdk = "x-stainless-retry-count" in request.headers
-                if self._settings.is_sync and is_sdk and transfer.step and not transfer.step.has_run:
-                    # A thread's sleep cannot be shortened, but these SDKs take its length from this header.
-                    response.headers["retry-after-ms"] = "1"
-                return response
-            if resends == RESENDS_MAX:
-                # Without this header, an SDK would wait on the worker and then start the resends again.
-                response.headers["x-should-retry"] = "false"
-                return response
-            resends += 1
-            await task.sleep(delay_ms / 1_000, "Retry-After")
+            resend = resend or await self._recorded_resend(response)
+            if resend is not None and resend.wait_ms is not None:
+                self._resends.append(resend)
+                await task.sleep(resend.wait_ms / 1_000, PAUSE_NAME)
+                continue
+            if raised is not None:
+                raise raised
+            self._advise_sdk(response, transfer, stops=resend is not None and resend.stops_sdk)
+            return response
 
-    async def _resend_delay_ms(self, response: Any) -> int | None:
-        """Return the wait after which the server asks for the request again, or None if it does not."""
-        if response.status_code not in RESENT_STATUSES or "retry-after" not in response.headers:
+    def _advise_sdk(self, response: Any, transfer: Transfer, *, stops: bool) -> None:
+        """Set the headers of an error response that control the retries of OpenAI's and Anthropic's SDKs."""
+        is_sdk = "x-stainless-retry-count" in self._request.headers
+        if stops:
+            if not is_permanent(response):
+                response.headers[RETRY_LATER] = "true"
+            response.headers[SHOULD_RETRY] = "false"
+        elif self._settings.is_sync and is_sdk and transfer.step and not transfer.step.has_run:
+            # A thread's sleep cannot be shortened, but these SDKs take its length from this header.
+            response.headers["retry-after-ms"] = "1"
+
+    def _may_resend(self, response: Any) -> bool:
+        # After a write, the server has refused only the page that it redirects to.
+        is_accepted = self._request.method not in SAFE_METHODS and response.request.method == "GET"
+        return response.status_code in RESENT_STATUSES and not is_accepted
+
+    async def _recorded_resend(self, response: Any) -> Resend | None:
+        """Return the decision about a response that has none stored, as those of earlier releases do."""
+        if not self._may_resend(response) or "retry-after" not in response.headers:
             return None
-        if self._request.method not in SAFE_METHODS and response.request.method == "GET":
-            return (
-                None  # The server has accepted the request, and refused only the page that it redirects to.
-            )
         # An older journal has the resends despite this header.
-        if response.headers.get("x-should-retry") == "false" and not self._run.has_old_journal:
+        if response.headers.get(SHOULD_RETRY) == "false" and not self._run.has_old_journal:
             return None
-        error = self._library.HTTPStatusError("", request=self._request, response=response)
-        return hint_ms(error, await self._settings.task.now())
+        return decide_as_recorded(response, self._resends, await self._settings.task.now())
 
     def add_response(self, transfer: Transfer, response: Any) -> None:
         """Accept the server's response, whose body is still to come."""
@@ -250,14 +261,19 @@ class Exchange:
                 if is_unanswered or (transfer.response and transfer.head is None):
                     paid.was_free()
                 if self._as_stream is None or transfer.head is None:
-                    await _count_requests(paid, transfer)
+                    paid.has_sent(transfer.sent)
+                    resend = await self._note_refusal(paid, transfer.latest)
+                    if resend is not None and isinstance(error, library.HTTPStatusError):
+                        resend.attach_to(error)
                     raise
                 broken = error
 
             response, body = transfer.response, b"".join(transfer.chunks)
+            paid.has_sent(transfer.sent)
+            resend = None
             if not response.is_success:
                 paid.was_free()
-            await _count_requests(paid, transfer)
+                resend = await self._note_refusal(paid, response, body)
             answer = await _answer_of(request, response, body)
             problem = _problem_of(transfer, answer, broken)
             if response.is_success:
@@ -269,8 +285,24 @@ class Exchange:
         if self._as_stream is not None and transfer.head is not None:
             recording = replace(recording, chunk_ends=packed_ends(transfer.chunks))
         if problem is not None:
-            raise FailedResponse(problem[0], recording, problem[1])
+            failure = FailedResponse(problem[0], recording, problem[1])
+            if resend is not None:
+                resend.attach_to(failure)
+            raise failure
         return recording
+
+    async def _note_refusal(self, paid: PaidCall, response: Any, body: bytes | None = None) -> Resend | None:
+        """Hold the request's budgets after a 429, and decide whether a refused request is sent again."""
+        if response is None or response.status_code not in RESENT_STATUSES:
+            return None
+        refusal = response if body is None else self._build(head_of(response, self._identity.address), body)
+        now = await paid.now()
+        has_held = response.status_code == HTTPStatus.TOO_MANY_REQUESTS and await paid.hold_budgets(
+            requested_pause_ms(refusal, now), is_permanent=is_permanent(refusal)
+        )
+        if self._run.has_old_journal or not self._may_resend(response):
+            return None
+        return decide(refusal, self._resends, now, self._run.deadline_at, has_held=has_held)
 
     async def _receive_until_closed(self, transfer: Transfer) -> None:
         if self._as_stream is None:
@@ -361,15 +393,6 @@ class Exchange:
             f"The response to {self._identity.label!r} has arrived, but {error}. Give the app the codec "
             "Offload, or make this request with an ordinary client in a step that stores the body elsewhere."
         )
-
-
-async def _count_requests(paid: PaidCall, transfer: Transfer) -> None:
-    """Count the requests that were sent, and hold their budgets if the server asks for a pause."""
-    paid.has_sent(transfer.sent)
-    response = transfer.latest
-    is_refused = response is not None and response.status_code == HTTPStatus.TOO_MANY_REQUESTS
-    if is_refused and "retry-after" in response.headers:
-        await paid.hold_budgets(response.headers["retry-after"])
 
 
 def _cookie_lines(response: Any) -> list[str]:

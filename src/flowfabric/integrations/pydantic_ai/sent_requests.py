@@ -17,10 +17,13 @@ from pydantic_ai.exceptions import (
     FallbackExceptionGroup,
     ModelConnectionError,
     ModelHTTPError,
+    ModelQuotaExceededError,
+    ModelRateLimitError,
     UsageLimitExceeded,
     UserError,
 )
 
+from flowfabric.task.calls.backoff import hint_ms, is_permanent_error
 lazy from flowfabric.task.integration import PaidCall
 
 
@@ -28,18 +31,29 @@ async def count_answer(paid: PaidCall, failed_attempts: Sequence[dict[str, Any]]
     """Count the request that was answered, and those that a ``FallbackModel`` has made before it."""
     paid.has_sent(1 + len(failed_attempts))
     # An attempt has its error only as text.
-    refused = (one for one in failed_attempts if ": status_code: 429," in (one.get("error") or ""))
-    await _hold(paid, [attempt.get("retry_after") for attempt in refused])
+    refused = [one for one in failed_attempts if ": status_code: 429," in (one.get("error") or "")]
+    pauses_ms = [(attempt.get("retry_after") or 0) * 1_000 for attempt in refused]
+    if pauses_ms and not paid.has_inner_requests:
+        # That text names the class of an exhausted quota.
+        is_permanent = all(ModelQuotaExceededError.__name__ in attempt["error"] for attempt in refused)
+        await paid.hold_budgets(max(pauses_ms), is_permanent=is_permanent)
 
 
 async def count_failure(paid: PaidCall, error: BaseException) -> None:
     """Count the requests of a call that has raised an exception."""
     failures = error.exceptions if isinstance(error, FallbackExceptionGroup) else (error,)
     paid.has_sent(sum(1 + _sdk_retries(failure) for failure in failures if not is_unsent(failure)))
-    refusals = (failure for failure in failures if isinstance(failure, ModelHTTPError))
-    await _hold(
-        paid, [one.retry_after for one in refusals if one.status_code == HTTPStatus.TOO_MANY_REQUESTS]
+    refusals = [failure for failure in failures if _is_too_many(failure)]
+    # An HTTP client has held the budgets when the response arrived, and has sent the request again.
+    if not refusals or paid.has_inner_requests:
+        return
+    now = await paid.now()
+    pause_ms = max(hint_ms(refusal, now) or 0 for refusal in refusals)
+    is_permanent = all(
+        isinstance(one, ModelQuotaExceededError) or is_permanent_error(one) for one in refusals
     )
+    if await paid.hold_budgets(pause_ms, is_permanent=is_permanent) and not is_permanent:
+        paid.try_again_after(pause_ms)
 
 
 def is_unsent(error: BaseException) -> bool:
@@ -49,10 +63,9 @@ def is_unsent(error: BaseException) -> bool:
     return isinstance(error, (UserError, UsageLimitExceeded, ConnectionRefusedError))
 
 
-async def _hold(paid: PaidCall, delays_s: list[float | None]) -> None:
-    # An HTTP client has held the budgets when the response arrived, which may have been in an earlier run.
-    if (delay_s := max(filter(None, delays_s), default=0)) and not paid.has_inner_requests:
-        await paid.hold_budgets(str(delay_s))
+def _is_too_many(error: BaseException) -> bool:
+    has_status = isinstance(error, ModelHTTPError) and error.status_code == HTTPStatus.TOO_MANY_REQUESTS
+    return has_status or isinstance(error, ModelRateLimitError)
 
 
 def _sdk_retries(error: BaseException) -> int:

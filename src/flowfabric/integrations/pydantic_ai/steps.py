@@ -40,6 +40,7 @@ from flowfabric.integrations.pydantic_ai.sent_requests import count_answer, coun
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.streaming import ending_answers, require_end
 from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
+from flowfabric.task.calls.backoff import is_permanent_error
 from flowfabric.task.integration import Integration, PaidCall, set_purpose
 from flowfabric.util.blocks import transparent_context
 
@@ -181,7 +182,8 @@ def _is_final(error: BaseException) -> bool:
     if isinstance(error, FallbackExceptionGroup):
         return all(map(_is_final, error.exceptions))
     is_rejected = isinstance(error, ModelHTTPError) and error.status_code in REJECTED
-    return is_rejected or isinstance(error, ModelRequestRejectedError) or is_non_retryable(error)
+    is_rejected |= isinstance(error, (ModelRequestRejectedError, ModelQuotaExceededError))
+    return is_rejected or is_non_retryable(error) or is_permanent_error(error)
 
 
 def _meter_for(

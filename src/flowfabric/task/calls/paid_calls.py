@@ -12,6 +12,7 @@
 
 import hashlib
 import logging
+import math
 from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
 from typing import Final, Self
@@ -22,6 +23,8 @@ from flowfabric.contracts.budgets import GetBudgetStatusArgs, HoldBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.contracts.spending import OverLimit
 from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.reruns.branches import current_tries
+from flowfabric.task.calls.backoff import BRIEF_PAUSE_MS, bounded
 from flowfabric.task.calls.reservations import REQUESTS, Amounts, ReserveBlock, largest
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import PaidFor
@@ -29,7 +32,6 @@ from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.blocks import transparent_context
-from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -113,23 +115,37 @@ class PaidCall(ReserveBlock):
         """State how many requests the call has sent. Each counts the amount that was reserved for one."""
         self.settle({REQUESTS: requests * self._amounts[REQUESTS]})
 
-    async def hold_budgets(self, retry_after: str) -> None:
-        """Hold the call's budgets that have ``per``, given a 429's ``Retry-After``. This never fails."""
-        engine, namespace = self._runtime.leased.engine, self._runtime.leased.namespace
+    async def hold_budgets(self, pause_ms: float | None, *, is_permanent: bool) -> bool:
+        """Hold the call's budgets that have ``per`` after a 429, and return whether any is held.
+
+        Without a requested pause the hold is brief, and there is none for a permanent error or for a call
+        that reserves nothing. This never fails.
+        """
+        if not pause_ms and (is_permanent or not any(self._amounts.values())):
+            return False
+        leased, has_held = self._runtime.leased, False
         # Each hold is sent once: after an outage it would be out of date, and the next 429 repeats it.
         for budget_id in filter(None, self._accounts):
+            hold = HoldBudgetArgs(
+                budget_id=budget_id,
+                duration_ms=math.ceil(min(pause_ms or BRIEF_PAUSE_MS, BUDGET_HOLD_MS_MAX)),
+                reason="the provider responded with status 429",
+                execution_id=self._runtime.execution_id,
+                is_requested=bool(pause_ms),
+            )
             try:
-                if not (delay_ms := retry_after_ms(retry_after, await engine.now())):
-                    return
-                hold = HoldBudgetArgs(
-                    budget_id=budget_id,
-                    duration_ms=round(min(delay_ms, BUDGET_HOLD_MS_MAX)),
-                    reason="the provider responded with status 429",
-                    execution_id=self._runtime.execution_id,
-                )
-                await engine.execute(hold, namespace=namespace)
+                has_held |= bool((await leased.engine.execute(hold, namespace=leased.namespace)).held_until)
             except Exception as error:  # noqa: BLE001 - the response must not be lost
                 log.warning("A budget of %s could not be held: %s", self._name, summary(error))
+        return has_held
+
+    def try_again_after(self, pause_ms: float | None) -> None:
+        """State that the call's step fails with a 429 that has held a budget, and so uses no retry."""
+        current_tries()[-1].pause_ms = bounded(pause_ms or 0) or BRIEF_PAUSE_MS
+
+    async def now(self) -> int:
+        """Read the store's clock, in milliseconds."""
+        return await self._journal.now()
 
     def cost_at_least(self, **amounts: int) -> None:
         """State a lower bound of the cost, which counts if it exceeds the reservation."""

@@ -4,6 +4,7 @@
   leaves no record and does not count towards the retry limit.
 - A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
   outer step. So is its deadline.
+- A try whose 429 has held a budget uses no retry, for an hour after the first such try.
 - A try of a step with ``undo=`` runs in an asyncio task of its own, which the handler cannot cancel.
 
 A step's ``StopIteration`` reaches the handler as a ``RuntimeError``, as from any coroutine. A step with a
@@ -38,13 +39,13 @@ from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescap
 from flowfabric.core.policies import TRANSIENT, retry_delay_ms
 from flowfabric.frameworks.flask_contexts import FLASK, step_in_app_context
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
-from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
+from flowfabric.handlers.exceptions import Fatal, Retry
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, BranchCoroutine, Try, active_branch, current_tries, step_path
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
-from flowfabric.task.calls.backoff import hint_ms
+from flowfabric.task.calls.backoff import FREE_MS, fits_pause, hint_ms, is_permanent_error, spaced_ms
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
 from flowfabric.task.calls.session_writes import FLASK_SQLALCHEMY, TryOnce, refusing_unsaved
@@ -95,6 +96,9 @@ class Tries:
     _latest: JournalEntry | None = None
     """The entry of the latest failed try."""
     _deadline_at: int | None = None
+    _free = 0
+    _refused_since: int | None = None
+    """See ``FailedTry``."""
     _is_past_deadline = _has_timed_out = _is_resumed = False
 
     def __init__(
@@ -126,6 +130,7 @@ class Tries:
             self._latest, self._next_at = entry, entry.wake_at
             if entry.failed_try.series == self._series:
                 self._failed = entry.failed_try.number
+                self._free, self._refused_since = entry.failed_try.free, entry.failed_try.refused_since
         self._try = Try(journal_key, index)
         self._began = 0.0
 
@@ -479,21 +484,24 @@ class Tries:
     async def _retry_after(self, error: Exception) -> bool:
         """Record a failed try, and return whether the step is tried again."""
         journal, options = self._journal, self._options
-        if options.retries or options.timeout_ms or options.deadline_ms:
+        free_wait_ms = await self._free_wait_ms(error) if self._try.pause_ms else None
+        if options.retries or options.timeout_ms or options.deadline_ms or free_wait_ms:
             self._try.stop()
-        if not options.retries:
+        if not (options.retries or free_wait_ms):
             # Without a stored role, a start time would make the failure's entry pass for a step.
             if journal.claim.journal_format >= FORMAT_4:
                 self._call.ran = self._began, time.monotonic()
             return False
-        is_last = self._failed >= options.retries or not self._is_retried(error)
-        now = await journal.now()
-        requested_ms = None if is_last else hint_ms(error, now)
+        used, now = self._failed - self._free, await journal.now()
+        is_last = not free_wait_ms and (used >= options.retries or not self._is_retried(error))
+        requested_ms = None if is_last else free_wait_ms or hint_ms(error, now)
         wait_ms = requested_ms or 0
         if requested_ms is None and not is_last:
             # The random number only adds jitter, so it need not be cryptographically secure.
-            wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311
+            wait_ms = retry_delay_ms(options.backoff, used, random.random())  # noqa: S311
         self._failed += 1
+        if free_wait_ms:
+            self._free, self._refused_since = self._free + 1, self._refused_since or now
         failed_try = FailedTry(
             step=self._journal_key[0],
             number=self._failed,
@@ -501,6 +509,8 @@ class Tries:
             error=summary(error),
             is_last=is_last,
             is_hinted=requested_ms is not None,
+            free=self._free,
+            refused_since=self._refused_since,
         )
         self._next_at = min(now + wait_ms, self._deadline_at or SAFE_INTEGER_MAX)
         await self._record(failed_try, error, self._next_at)
@@ -510,13 +520,20 @@ class Tries:
         self._try = Try(self._journal_key, self._try.index + 1)
         return not is_last
 
+    async def _free_wait_ms(self, error: Exception) -> int | None:
+        """Return the wait after a try whose 429 has held a budget, or None if it counts like any failure."""
+        now, wait_ms = await self._journal.now(), spaced_ms(self._try.pause_ms, self._free)
+        is_early = now - (self._refused_since or now) < FREE_MS
+        fits = fits_pause(wait_ms, now, self._journal.claim.waits_end_at)
+        return wait_ms if is_early and fits and self._is_retried(error) else None
+
     def _is_retried(self, error: Exception) -> bool:
         options, category = self._options, TIMEOUT if self._has_timed_out else UNSTATED
         is_final = is_out_of_budget(error) or any(isinstance(leaf, NEVER_RETRIED) for leaf in leaves(error))
         if is_final or self._is_past_deadline or is_listed(error, options.give_up_on, category):
             return False
         if not options.retry_on:
-            return not is_marked_final(error)
+            return not is_permanent_error(error)
         if is_listed(error, options.retry_on, category):
             return True
         is_asked = any(isinstance(leaf, Retry) and leaf.category == TRANSIENT for leaf in leaves(error))

@@ -13,8 +13,9 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBAC
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import UNSTATED, is_named
-from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final, logged_traceback, reported_category
+from flowfabric.handlers.exceptions import Fatal, Retry, logged_traceback, reported_category
 from flowfabric.reruns.interrupts import HeldBackInterrupt
+from flowfabric.task.calls.backoff import is_permanent_error
 from flowfabric.task.stored_errors.exceptions import RemoteTraceback
 from flowfabric.util.redaction import Redactor, mask
 from flowfabric.util.user_warnings import warn
@@ -66,7 +67,7 @@ def category_of(
     ]
     if matches := [name for name in stated if name in listed] or named or stated:
         return matches[0]
-    if is_marked_final(error):
+    if is_permanent_error(error):
         return FINAL[Fatal]
     if isinstance(error, (Exception, asyncio.CancelledError)):
         return UNSTATED
