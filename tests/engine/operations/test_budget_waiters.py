@@ -227,3 +227,44 @@ async def test_runs_whose_worker_has_gone_keep_no_room_from_others(sim, period):
     without_ask.handler(budgets=["model"], lane="other")(ask_elsewhere.function)
     await sim.deploy(without_ask)
     assert await minutes(sim, 1) == ["e"]
+
+
+# Overrides
+
+
+@PERIODS
+@pytest.mark.parametrize("declared", [{"tokens": 150}, {"cents": 100}], ids=["lowered", "added"])
+async def test_runs_wait_while_an_override_is_below_their_call(sim, period, declared):
+    budget = await ff.create_budget("model", hard=declared, on_hard_limit="pause", **period)
+    await budget.change_limits(hard={"tokens": 120})
+    await submit_in_order(sim, "ab")
+    await budget.change_limits(hard={"tokens": 50})
+    late = await ff.submit(ask.bind("c"))
+    await sim.advance(1)
+    await submit_in_order(sim, "st", 30)
+    assert await minutes(sim, 3) == ["s", "t", ""]
+    assert len(starts) <= 10
+    explanation = await late.explain()
+    assert "override has lowered its limit to 50 tokens, and the run needs 100" in str(explanation)
+    await budget.remove_overrides()
+    await sim.advance(60)
+    assert await ff.runs(state="completed").count() == 5
+
+
+@PERIODS
+async def test_a_call_above_the_declared_limit_fails_under_an_override_too(sim, period):
+    budget = await ff.create_budget("model", hard={"tokens": 150}, on_hard_limit="pause", **period)
+    await budget.change_limits(hard={"tokens": 50})
+    assert (await (await ff.submit(ask.bind("a", 151))).wait()).failure_category == "budget_exceeded"
+
+
+@PERIODS
+async def test_a_call_inside_a_block_waits_while_an_override_leaves_no_room_for_both(sim, period):
+    budget = await ff.create_budget("model", hard={"tokens": 300}, on_hard_limit="pause", **period)
+    run = await ff.submit(in_a_block)
+    await sim.advance(1)
+    await budget.change_limits(hard={"tokens": 150})
+    await sim.advance(40)
+    assert "the run needs 200" in str(await run.explain())
+    await budget.remove_overrides()
+    await run.result()

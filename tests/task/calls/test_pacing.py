@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from datetime import timedelta
 from itertools import pairwise
 
 import pytest
@@ -24,7 +25,7 @@ async def sim(ff_store_url):
     starts.clear()
     async with simulate(ff, url=ff_store_url) as simulation:
         began = simulation.now
-        clock[:] = [lambda: (simulation.now - began).total_seconds()]
+        clock[:] = [lambda: (simulation.now - began) / timedelta(seconds=1)]
         yield simulation
         await simulation.settle()
         assert (await audit(ff.engine)).violations == ()

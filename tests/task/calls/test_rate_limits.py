@@ -161,12 +161,13 @@ async def test_a_call_that_can_never_fit_fails_at_once(sim):
     assert clock[0]() < 1
 
 
-async def test_a_waiting_call_fails_when_the_limit_drops_below_it(sim):
-    budget = await ff.create_budget("model", hard={"tokens": 100}, per=60)
+async def test_a_waiting_call_fails_when_the_declared_limit_drops_below_it(sim):
+    await ff.create_budget("model", hard={"tokens": 100}, per=60)
     await submit_in_order(sim, "first")
     run = await ff.submit(ask.bind("waits", 100))
     await sim.settle()
-    await budget.change_limits(hard={"tokens": 50})
+    lower = budget_creation("model", ff.namespace, hard={"tokens": 50}, per_ms=60_000)
+    await ff.engine.execute(DeclareBudgetArgs(budget=lower))
     with pytest.raises(RunFailed, match="no room for 100 more tokens"):
         await run.result()
     await (await ff.submit(ask.bind("small"))).result()

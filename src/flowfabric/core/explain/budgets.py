@@ -13,7 +13,8 @@ from flowfabric.core.explain.facts import Facts, Reason
 from flowfabric.core.instants import duration_words
 from flowfabric.core.records import Blocker, Budget, BudgetUsage
 lazy from flowfabric.core.explain.commands import shell_command
-lazy from flowfabric.core.rules.budgets.manage import fits
+lazy from flowfabric.core.rules.budgets.manage import HARD, fits, without_lowering
+lazy from flowfabric.core.rules.budgets.pacing import pacing_of
 lazy from flowfabric.core.rules.budgets.promises import unknown_amounts
 
 RAISE_OR_RESET: Final = "Raise or reset the budget, or cancel the run."
@@ -49,6 +50,8 @@ def with_awaited_budget(reason: Reason, facts: Facts) -> Reason:
 
 
 def _with_room(reason: Reason, facts: Facts, budget: Budget, usage: BudgetUsage) -> Reason:
+    if (lowered := _lowered_dimension(facts, budget)) is not None:
+        return _with_override(reason, facts, budget, *lowered)
     held_until, room_at = budget.hold_end(facts.now), _room_at(facts, budget, usage)
     details: dict[str, Detail] = {"room_at": room_at}
     sentences = [reason.sentence]
@@ -68,8 +71,39 @@ def _with_room(reason: Reason, facts: Facts, budget: Budget, usage: BudgetUsage)
         cause = "" if budget.per_ms else " at its next reset,"
         subject = "The budget" if held_until is None else "It"
         sentences.append(f"{subject} has room again{cause} {facts.when(room_at)}.")
+    if pacing_of(budget, usage, facts.now) is not None:
+        sentences.append("Since its last hold, it spaces its calls evenly.")
     names = (*reason.names, budget.name or budget.budget_id)
     return replace(reason, sentence=" ".join(sentences), details=reason.details | details, names=names)
+
+
+def _lowered_dimension(facts: Facts, budget: Budget) -> tuple[str, int] | None:
+    """Return a dimension whose limit an override has lowered below the execution's call, with its amount."""
+    declared = without_lowering(budget)
+    for wait in facts.execution.awaited_headroom:
+        for name, amount in wait.amounts.items() if wait.budget_id == budget.budget_id else ():
+            needed = amount + (wait.held if name == wait.dimension else 0)
+            if fits(declared, {}, name, needed) and not fits(budget, {}, name, needed):
+                return name, needed
+    return None
+
+
+def _with_override(reason: Reason, facts: Facts, budget: Budget, dimension: str, amount: int) -> Reason:
+    name, setting = budget.name or budget.budget_id, HARD + dimension
+    cause = (
+        f"An operator's override has lowered its limit to {budget.hard_limits[dimension]} {dimension}, "
+        f"and the run needs {amount}."
+    )
+    return replace(
+        reason,
+        sentence=f"{reason.sentence} {cause}",
+        advice="Remove or raise the override, or cancel the run.",
+        command=shell_command(
+            facts.execution.namespace, "budget", "remove-overrides", name, "--setting", setting
+        ),
+        details=reason.details | {"room_at": None, "override": setting},
+        names=(*reason.names, name),
+    )
 
 
 def _room_at(facts: Facts, budget: Budget, usage: BudgetUsage) -> int | None:

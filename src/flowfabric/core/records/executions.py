@@ -787,7 +787,7 @@ class Execution(Record, rename=SHORT_NAMES):
     def is_undoing(self) -> bool:
         """Whether the execution is rolling back, or was submitted as part of an ancestor's rollback.
 
-        Budgets never block such an execution.
+        Budgets never block the claim of such an execution.
         """
         return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
 

@@ -289,14 +289,14 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
         return True
     if budget.per_ms and usage.sharing is not None:
         return budget.hold_end(work.now) is None
-    if budget.per_ms and not denies(budget, wanted.dimension, wanted.amount):
+    if budget.per_ms and not denies(budget, execution, wanted.dimension, wanted.amount):
         amounts = wanted.amounts or unknown_amounts(budget)
         request = RoomWanted(execution_id=execution.execution_id, amounts=amounts, is_nested=wanted.is_nested)
         return not lacking_dimensions(budget, usage, request, work.now)
     if wanted.until_open:
         return budget.closed_at is None
     # A budget is split only while every amount that it has made an execution wait for fits.
-    if usage.sharing is not None or denies(budget, wanted.dimension, wanted.amount):
+    if usage.sharing is not None or denies(budget, execution, wanted.dimension, wanted.amount):
         return True
     is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount + wanted.held)
     if is_refused and budget.on_hard_limit is OnHardLimit.CANCEL:

@@ -141,7 +141,7 @@ def _is_reservation_decided(work: Work, execution: Execution, wanted: HeadroomWa
     if budget.on_hard_limit is OnHardLimit.CANCEL:
         # An open reservation wakes the refused ones when it is settled.
         return not usage.reserved.get(dimension)
-    return budget.closed_at is None and denies(budget, dimension, wanted.amount)
+    return budget.closed_at is None and denies(budget, execution, dimension, wanted.amount)
 
 
 def _for_handler(work: Work, waiter: Execution) -> Iterator[WakeUp]:

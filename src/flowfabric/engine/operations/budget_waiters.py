@@ -22,6 +22,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.indexes import ATTACHED, WAITING, WANTED, budget_turn_row, index_scope
 from flowfabric.core.records import Budget, BudgetUsage, Execution, key_for
+from flowfabric.core.rules.budgets.manage import without_lowering
 from flowfabric.core.rules.budgets.promises import lacking_dimensions
 from flowfabric.engine.claims.tenants import Turn, in_turns, load_readable, verified
 from flowfabric.engine.operations.lists import Row, load_one, members
@@ -204,6 +205,7 @@ class _Waker:
                     execution_id=own_id,
                     amounts=wait.amounts,
                     is_nested=wait.is_nested,
+                    is_cleanup=execution.is_undoing,
                     follows_others=wait.follows_others,
                 )
                 calls += [wanted] * min(max(wait.calls, 1), PAGE - len(calls))
@@ -233,12 +235,13 @@ class _Waker:
     async def _refused_rows(self) -> list[Row]:
         """Return a page of the executions whose reservation can only be refused, or cancels them."""
         budget, usage, read, rows = self._budget, self._usage, self._engine.store.read_index, list[Row]()
+        limits = without_lowering(budget).hard_limits
         for dimension, scope, room in self._rooms():
             if budget.on_hard_limit is OnHardLimit.CANCEL and room is not None:
                 unspent = room + usage.reserved.get(dimension, 0) - usage.stalled.get(dimension, 0)
                 rows += await read(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)
-            elif budget.closed_at is None and budget.on_hard_limit is OnHardLimit.DENY:
+            elif budget.closed_at is None and budget.on_hard_limit is OnHardLimit.DENY and not budget.per_ms:
                 rows += await read(WANTED, scope, limit=PAGE)
-            elif budget.closed_at is None and room is not None:
-                rows += await read(WANTED, scope, after=(budget.hard_limits[dimension] + 1, ""), limit=PAGE)
+            elif budget.closed_at is None and room is not None and (limit := limits[dimension]):
+                rows += await read(WANTED, scope, after=(limit + 1, ""), limit=PAGE)
         return rows

@@ -7,6 +7,8 @@ also schedules the unblocking of the executions that wait for it.
 from collections import Counter
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
     BudgetReset,
@@ -25,6 +27,9 @@ from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.shares import gather, read_total, should_split, split
 lazy from flowfabric.core.work import Work
 
+HARD: Final = "hard."
+SOFT: Final = "soft."
+"""The prefix of the setting ``soft.<dimension>``, which holds a dimension's soft limit."""
 SLICES: Final = 30
 """The number of parts in which a budget with ``per`` keeps a window's usage. More would free room sooner."""
 
@@ -190,11 +195,32 @@ def fits_once_settled(budget: Budget, usage: BudgetUsage, dimension: str, amount
     return fits(budget, usage.usage, dimension, amount - usage.reserved.get(dimension, 0))
 
 
-def denies(budget: Budget, dimension: str, amount: int) -> bool:
-    """Return whether an amount that does not fit is refused at once, instead of waiting or cancelling."""
-    return budget.on_hard_limit in (OnHardLimit.DENY, OnHardLimit.FAIL) or not fits(
-        budget, {}, dimension, amount
-    )
+def can_ever_fit(budget: Budget, dimension: str, amount: int) -> bool:
+    """Return whether ``amount`` is within the hard limit, or may wait for an override to be removed."""
+    return fits(without_lowering(budget), {}, dimension, amount)
+
+
+def without_lowering(budget: Budget) -> Budget:
+    """Return a budget that pauses with the declared value of each hard limit that an override has lowered."""
+    if budget.on_hard_limit is not OnHardLimit.PAUSE or not budget.overrides:
+        return budget
+    declared = {one.setting: int(one.declared or 0) for one in budget.overrides}
+    limits = dict(budget.hard_limits)
+    for name, limit in budget.hard_limits.items():
+        other = declared.get(HARD + name, limit)
+        limits[name] = limit and other and max(limit, other)
+    return replace(budget, hard_limits=limits)
+
+
+def denies(budget: Budget, execution: Execution, dimension: str, amount: int) -> bool:
+    """Return whether an amount that does not fit is answered at once, instead of waiting or cancelling."""
+    is_denying = budget.on_hard_limit in (OnHardLimit.DENY, OnHardLimit.FAIL)
+    return (is_denying and not only_delays(budget, execution)) or not can_ever_fit(budget, dimension, amount)
+
+
+def only_delays(budget: Budget, execution: Execution) -> bool:
+    """Return whether an execution is cleaning up, which a budget with ``per`` delays but never refuses."""
+    return bool(budget.per_ms) and execution.is_undoing
 
 
 def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:

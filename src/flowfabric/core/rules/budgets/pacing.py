@@ -19,7 +19,7 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.records import Budget, BudgetUsage, Pacing, RoomPromise
 
 SLACK_MS: Final = 80
-"""The delay that a late call may make up for. Each second's gaps are that much longer, to leave room for it."""
+"""The delay that a late call may make up for. Each second's gaps are that much longer, to allow for it."""
 WINDOW_MS_MAX: Final = 300_000
 """The longest time over which a limit is spread. A day's allowance would otherwise trickle for a day."""
 SETTLEMENTS_AVERAGED: Final = 8

@@ -22,10 +22,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.core.commands import OfferRoomArgs, RoomOffered, RoomWanted
 from flowfabric.core.records import Budget, BudgetUsage, RoomPromise, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.budgets.manage import fits, get_usage, schedule_wake, slice_ms
+from flowfabric.core.rules.budgets.manage import can_ever_fit, fits, get_usage, schedule_wake, slice_ms
 from flowfabric.core.rules.budgets.pacing import after_grant, after_turn, grant_times, pacing_of, turn_times
 lazy from flowfabric.core.work import Work
 
@@ -198,7 +199,7 @@ def offer_room(work: Work, args: OfferRoomArgs) -> RoomOffered:
 
 
 class _Line:
-    """An offer in a budget with ``per``. It ends at the first call that does not fit, which gets a promise."""
+    """An offer in a budget with ``per``. The first call that does not fit gets a promise, and ends it."""
 
     def __init__(self, budget: Budget, usage: BudgetUsage, now: int) -> None:
         self._budget, self._usage, self._now = budget, usage, now
@@ -218,7 +219,9 @@ class _Line:
         amounts = wanted.amounts or unknown_amounts(budget)
         has_room = budget.hold_end(now) is None and self._fits(amounts, ahead)
         has_turn = _has_turn(promises.values(), wanted)
-        if _is_too_large(budget, wanted) or (has_room and (wanted.is_parked or not wanted.amounts)):
+        is_denied = budget.on_hard_limit is OnHardLimit.DENY and wanted.amounts and not wanted.is_cleanup
+        needs_no_room = has_room and (wanted.is_parked or not wanted.amounts)
+        if needs_no_room or is_denied or _is_too_large(budget, wanted):
             promises.pop(execution_id, None)
             self.chosen.append(execution_id)
         elif not (has_room or _may_keep_room(budget, usage, wanted)):
@@ -308,14 +311,13 @@ def _lacking(budget: Budget, usage: BudgetUsage, taken: dict[str, int], amounts:
 
 
 def _is_too_large(budget: Budget, wanted: RoomWanted) -> bool:
-    return not all(fits(budget, {}, name, amount) for name, amount in wanted.amounts.items())
+    return not all(can_ever_fit(budget, name, amount) for name, amount in wanted.amounts.items())
 
 
 def _may_keep_room(budget: Budget, usage: BudgetUsage, wanted: RoomWanted) -> bool:
     """Return whether a reservation could be granted while the stalled reservations stay open."""
-    return wanted.is_nested or all(
-        fits(budget, usage.stalled, name, amount) for name, amount in wanted.amounts.items()
-    )
+    stalled = {} if wanted.is_nested else usage.stalled
+    return all(fits(budget, stalled, name, amount) for name, amount in wanted.amounts.items())
 
 
 def _check_ms(budget: Budget) -> int:

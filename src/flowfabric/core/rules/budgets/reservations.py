@@ -45,6 +45,7 @@ from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.budgets.costs import add_cost, cost_chain, exceeded_limit, with_limited
 from flowfabric.core.rules.budgets.manage import (
     budget_of,
+    can_ever_fit,
     close_budget,
     date_settled_usage,
     exhausted_dimension,
@@ -53,10 +54,12 @@ from flowfabric.core.rules.budgets.manage import (
     fits_once_settled,
     get_budget,
     get_usage,
+    only_delays,
     open_or_close,
     schedule_wake,
     split_usage,
     stored_usage,
+    without_lowering,
 )
 from flowfabric.core.rules.budgets.pacing import after_release, after_settlement
 from flowfabric.core.rules.budgets.promises import lacking_dimensions, note_waiter, pace_grant, use_promise
@@ -99,8 +102,8 @@ def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
 def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     """Reserve amounts against a budget or the execution's cost limits, if they fit.
 
-    Every reservation is refused while any hard limit is exceeded. Reservations made during a rollback are
-    always accepted.
+    Every reservation is refused while any hard limit is exceeded. A rollback's reservations are never
+    refused: a budget with ``per`` makes them wait if that can help, and any other accepts them at once.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
@@ -138,8 +141,10 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     amounts = known_amounts(budget, args.amounts) if args.known_dimensions_only else args.amounts
     is_held = budget.hold_end(work.now) is not None
     usage = work.edit(get_usage(work, budget)) if is_held else _share_or_usage(work, budget, amounts)
-    wanted = RoomWanted(execution_id=args.execution_id, amounts=amounts)
-    is_exempt = args.is_forced or spends_for_rollback(execution) or not (amounts or is_held)
+    is_cleanup = only_delays(budget, execution)
+    wanted = RoomWanted(execution_id=args.execution_id, amounts=amounts, is_cleanup=is_cleanup)
+    is_spared = spends_for_rollback(execution) and not is_cleanup
+    is_exempt = args.is_forced or is_spared or not (amounts or is_held)
     if (
         isinstance(usage, BudgetUsage)
         and not is_exempt
@@ -147,8 +152,8 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     ):
         enclosing = EnclosingBlocks(work, budget, execution, args)
         wanted = replace(wanted, is_nested=enclosing.hold_room)
-        if lacking_dimensions(budget, usage, wanted, work.now):
-            return _refuse(work, budget, usage, wanted, args=args, enclosing=enclosing)
+        if (refusal := _refusal(work, budget, usage, wanted, args=args, enclosing=enclosing)) is not None:
+            return refusal
     if isinstance(usage, BudgetUsage) and usage.pacing:
         pace_grant(budget, usage, wanted, work.now)
     if isinstance(usage, BudgetUsage) and usage.promises and any(amounts.values()):
@@ -269,7 +274,7 @@ def _unreserve(usage: EscrowShare | BudgetUsage, reservation: UsageReservation) 
         usage.stalled = net(usage.stalled, negated(reservation.amounts))
 
 
-def _refuse(
+def _refusal(
     work: Work,
     budget: Budget,
     usage: BudgetUsage,
@@ -277,17 +282,22 @@ def _refuse(
     *,
     args: ReserveUsageArgs,
     enclosing: EnclosingBlocks,
-) -> OverLimit:
+) -> OverLimit | None:
     """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
 
     If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``. It is
-    ``DENY`` too if the wait could be a deadlock.
+    ``DENY`` too if the wait could be a deadlock. Neither applies if only an operator's override is the cause.
+
+    Returns:
+        None if the reservation fits, or if it is for clean-up and would be denied.
     """
-    wanted, own, policy = request.amounts, args.own_amounts, budget.on_hard_limit
-    exceeded = lacking_dimensions(budget, usage, request, work.now)
+    wanted, own = request.amounts, args.own_amounts
+    policy = OnHardLimit.PAUSE if request.is_cleanup else budget.on_hard_limit
+    if not (exceeded := lacking_dimensions(budget, usage, request, work.now)):
+        return None
     held = dict(Counter(enclosing.unavailable(usage, exceeded)) | Counter(own))
     with_own, with_held = added(wanted, own), added(wanted, held)
-    too_large = [name for name in exceeded if not fits(budget, {}, name, wanted.get(name, 0))]
+    too_large = [name for name in exceeded if not can_ever_fit(budget, name, wanted.get(name, 0))]
     spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, with_own.get(name, 0))]
     # Under `PAUSE`, settled spending only delays a reservation until the next reset.
     lasting = settled_usage(usage) if policy is OnHardLimit.CANCEL else {}
@@ -295,8 +305,12 @@ def _refuse(
     deadlocked = [
         name
         for name in exceeded
-        if may_wait and wanted.get(name) and not fits(budget, lasting, name, with_held[name])
+        if may_wait
+        and wanted.get(name)
+        and not fits(without_lowering(budget), lasting, name, with_held[name])
     ]
+    if request.is_cleanup and (too_large or deadlocked):
+        return None
     dimension = (too_large or deadlocked or spent or exceeded)[0]
     action = OnHardLimit.DENY if too_large or deadlocked else OnHardLimit.PAUSE if may_wait else policy
     retry_at, held_until = None, budget.hold_end(work.now)

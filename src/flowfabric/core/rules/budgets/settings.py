@@ -1,7 +1,5 @@
 """Budget settings: creating and declaring a budget, overriding its limits, and removing overrides."""
 
-from typing import Final
-
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
     BudgetCreated,
@@ -22,6 +20,8 @@ from flowfabric.contracts.overrides import Declared, OverridesRemoved, SettingVa
 from flowfabric.core.records import FORGOTTEN, PER, Budget, BudgetUsage, Settings, budget_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import (
+    HARD,
+    SOFT,
     begin_period,
     budget_subject,
     date_settled_usage,
@@ -38,10 +38,6 @@ from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
 from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts
 lazy from flowfabric.core.work import Work
-
-HARD: Final = "hard."
-SOFT: Final = "soft."
-"""The prefix of the setting ``soft.<dimension>``, which holds a dimension's soft limit."""
 
 
 @rule(CreateBudgetArgs, subject=budget_subject, reads=usage_keys)
