@@ -39,6 +39,7 @@ BY_NAME = {
     "awaited_values": (AwaitedValue(execution_id=OTHER_ID),),
     "background_failures": (("'mail'", "OSError"),),
     "blockers": (pause_blocker("planted"),),
+    "budget_wait_times": {new_id(): START_MS},
     "cancelled_from": LifecyclePhase.SUSPENDED,
     "continuation": Continuation.RETRY,
     "deadline_at": LATER,

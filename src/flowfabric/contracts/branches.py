@@ -94,7 +94,11 @@ class HeadroomWait(Value):
     is_nested: bool = False
     """Whether an enclosing ``reserve`` block has a reservation in the budget. The wait then goes first."""
     follows_others: bool = False
-    """Whether the reservation is made in other budgets before this one."""
+    """Only in waits that 0.3.0 has stored, and not read."""
+    other_budget_ids: tuple[BudgetId, ...] = ()
+    """The other budgets in which the reservation is made."""
+    all_amounts: Annotated[tuple[WantedAmount, ...], Meta(max_length=DIMENSIONS_MAX + 1)] = ()
+    """The amounts for those budgets, including ``requests`` and dimensions that this one lacks."""
     calls: Amount = 1
     """The number of the handler's reservations that wait for these amounts."""
 

@@ -176,6 +176,16 @@ async def test_a_runs_later_calls_keep_the_place_of_its_first_wait(sim, period):
     assert await minutes(sim, 4) == (["t", "b", "t", "c"] if "per" in period else ["t", "t", "b", "c"])
 
 
+async def test_runs_that_are_woken_together_start_in_the_order_of_their_waits(sim):
+    budget = await ff.create_budget("model", hard={"tokens": 600}, on_hard_limit="pause", reset_every=60)
+    await budget.report({"tokens": 600})
+    for name in "abcdef":
+        await ff.submit(ask_twice, name, lock=name)
+        await sim.advance(0.01)
+    await sim.advance(60)
+    assert calls == list("abcdef")
+
+
 @PERIODS
 @pytest.mark.parametrize("cause", ["paused lane", "closed budget", "paused runs"])
 async def test_runs_that_cannot_start_keep_no_room_from_others(sim, period, cause):

@@ -127,6 +127,8 @@ class RoomPromise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     until: int
     is_waiting: bool = False
     """Whether the execution has yet to be woken, because the amounts did not fit."""
+    yields_at: int | None = None
+    """If the call needs room in a faster budget too, the time from which all others may use this room."""
 
 
 class Pacing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -198,6 +200,8 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The id of the handler's ``reserve`` block, which is the same in every re-run."""
     waiter_ids: tuple[str, ...] = ()
     """The reservations inside that block that wait for the budget. With any, this one is stalled."""
+    promise: RoomPromise | None = None
+    """The promise that the execution gets back if it releases the reservation to wait for another budget."""
 
     @property
     def is_lasting(self) -> bool:

@@ -530,10 +530,14 @@ class Execution(Record, rename=SHORT_NAMES):
     The next claim clears this flag.
     """
     first_budget_wait_at: int | None = None
-    """The time at which the execution first waited for a budget, which orders its later waits too.
+    """The time at which the execution first waited for any budget."""
+    budget_wait_times: dict[str, int] = {}
+    """That time for each budget, which orders its later waits too. Empty in what 0.3.0 has stored.
 
     Otherwise each call of a run would wait behind the whole backlog, and all runs would end late.
     """
+    wake_place: int = 0
+    """The execution's place among those that a budget has woken together, until the next claim."""
     hold_back: HoldBack | None = None
     """Why the execution is held back, until it is claimed, remedied or stopped.
 
@@ -790,6 +794,16 @@ class Execution(Record, rename=SHORT_NAMES):
         Budgets never block the claim of such an execution.
         """
         return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
+
+    def has_waited_for_other_budget(self, budget_id: str) -> bool:
+        """Return whether the execution has waited for a budget other than this one."""
+        return any(other != budget_id for other in self.budget_wait_times)
+
+    def note_budget_wait(self, budget_id: str, now: int) -> None:
+        """Record the start of the first wait for a budget. The execution must be an editable copy."""
+        self.first_budget_wait_at = self.first_budget_wait_at or now
+        since = now if self.budget_wait_times else self.first_budget_wait_at
+        self.budget_wait_times = {budget_id: since} | self.budget_wait_times
 
     @property
     def is_spared_by_budgets(self) -> bool:

@@ -249,7 +249,7 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
     if waits_for := refusal.details.get("budget_id"):
         label, kind, reason = "budget", BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET
         subject = key_for(Budget, budget_identity(waits_for))
-        held.first_budget_wait_at = held.first_budget_wait_at or work.now
+        held.note_budget_wait(waits_for, work.now)
     else:
         label, kind, reason = "quota policy", BlockerKind.QUOTA, BlockingReason.WAITING_FOR_QUOTA
         waits_for = refusal.details["quota_policy_id"]
@@ -301,6 +301,7 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
         if _must_cancel_waiter(work, execution, args.waits_for):
             cancel(work, work.edit(execution), f"budget {args.waits_for} is spent", BUDGET_BREACHED)
         else:
+            work.edit(execution).wake_place = args.place
             wake(work, work.edit(execution), HEADROOM)
         return Settled(action="unblocked")
     waiting = () if execution is None else execution.blockers
@@ -308,6 +309,7 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     if execution is None or not kinds:
         return Settled(action="gone")
     execution = work.edit(execution)
+    execution.wake_place = args.place
     remove_blocker(execution, kinds[0])
     mark_transition(work, execution)
     is_passed = kinds[0] is BlockerKind.QUOTA and not _may_be_claimed(work, execution)

@@ -241,8 +241,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
 
 def _await_headroom(work: Work, execution: Execution, headroom: tuple[HeadroomWait, ...]) -> None:
     execution.awaited_headroom = headroom
-    if headroom:
-        execution.first_budget_wait_at = execution.first_budget_wait_at or work.now
+    for wait in headroom:
+        execution.note_budget_wait(wait.budget_id, work.now)
 
 
 def _require_flags(work: Work, args: SuspendBranchesArgs) -> None:
@@ -291,7 +291,12 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
         return budget.hold_end(work.now) is None
     if budget.per_ms and not denies(budget, execution, wanted.dimension, wanted.amount):
         amounts = wanted.amounts or unknown_amounts(budget)
-        request = RoomWanted(execution_id=execution.execution_id, amounts=amounts, is_nested=wanted.is_nested)
+        request = RoomWanted(
+            execution_id=execution.execution_id,
+            amounts=amounts,
+            is_nested=wanted.is_nested,
+            is_returning=execution.has_waited_for_other_budget(budget.budget_id),
+        )
         return not lacking_dimensions(budget, usage, request, work.now)
     if wanted.until_open:
         return budget.closed_at is None

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.commands import (
@@ -19,12 +20,14 @@ from flowfabric.core.commands import (
     RoomWanted,
     SettleBudgetHeadroomArgs,
     Settled,
+    UnblockWaiterArgs,
 )
 from flowfabric.core.indexes import ATTACHED, WAITING, WANTED, budget_turn_row, index_scope
 from flowfabric.core.records import Budget, BudgetUsage, Execution, key_for
 from flowfabric.core.rules.budgets.manage import without_lowering
 from flowfabric.core.rules.budgets.promises import lacking_dimensions
 from flowfabric.engine.claims.tenants import Turn, in_turns, load_readable, verified
+from flowfabric.engine.operations.budget_obstacles import Obstacles
 from flowfabric.engine.operations.lists import Row, load_one, members
 from flowfabric.engine.operations.parked_waiters import ParkedWaiters
 from flowfabric.engine.operations.registry import unwrap
@@ -52,7 +55,7 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
     if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
         return False
     budget_id, cancelled, woken, has_waiters = budget.budget_id, [], [], False
-    now = await store.now() if budget.per_ms else 0
+    now = await store.now()
     if budget.cancelling_at is not None:
         rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
         commands = [CancelForBudgetArgs(execution_id=member, budget_id=budget_id) for member in members(rows)]
@@ -83,6 +86,7 @@ class _Waker:
         self._page = PAGE if usage.pacing is None else PACED_PAGE
         self._offered: set[str] = set()
         self._parked = ParkedWaiters(engine.store, budget.budget_id)
+        self._obstacles = Obstacles(engine.store, budget, now)
         self._is_full = False
         self.results: list[Any] = []
         """The result or error of each wake-up."""
@@ -98,7 +102,7 @@ class _Waker:
         else:
             is_open_to_all = bool(await self._fitting_rows(1)) and await self._serve_turns([], PAGE)
         while is_open_to_all and len(self.results) < PAGE:
-            count = min(self._page + len(self.results), PAGE - len(self.results))
+            count = min(self._page + 2 * len(self._offered), PAGE - len(self.results))
             is_open_to_all = await self._serve_turns([], count)
         # These rows reach past the executions that were passed over, and those to which 0.2.0 gave no turn.
         while not self._is_full and len(self.results) < PAGE:
@@ -137,7 +141,7 @@ class _Waker:
         return await self._serve_turns(executions, count, absent)
 
     async def _serve_turns(self, first: list[Execution], count: int, absent: tuple[str, ...] = ()) -> bool:
-        """Offer room to ``first`` and to the next executions in turn, and return whether all were woken."""
+        """Offer room to ``first`` and to the next executions in turn, and return whether to go on."""
         engine = self._engine
         turns = in_turns(await engine.rounds.read(engine, self._budget.budget_id, count))[:count]
         waiting = [execution for _, execution in await verified(engine, turns)] if turns else []
@@ -147,6 +151,10 @@ class _Waker:
         )
         for execution_id in chosen:
             engine.rounds.serve(self._turn_of(fresh[execution_id]))
+        if self._budget.per_ms and len(self._offered) - len(self.results) < PAGE:
+            return (
+                bool(fresh) and not self._is_full
+            )  # The next read reaches past those that were passed over.
         return bool(chosen) and len(chosen) == len(fresh) and not self._is_full
 
     async def _offer(
@@ -168,6 +176,9 @@ class _Waker:
             calls = self._calls(execution)
             if calls and await self._parked.includes(execution):
                 calls = [replace(calls[0], is_parked=True)]
+            elif calls and calls[0].amounts:
+                obstacle = await self._obstacles.find(execution, self._waits(execution)[0])
+                calls[0] = replace(calls[0], obstacle=obstacle)
             if number < ahead or not by_call:
                 first += calls[:1]
                 calls = calls[1:] if by_call else []
@@ -182,8 +193,12 @@ class _Waker:
         offered: RoomOffered = unwrap(await execute_one(self._engine, offer))
         self._offered.update(wanted.execution_id for wanted in waiters)
         self._is_full = offered.is_full
-        rows = [(0, execution_id) for execution_id in offered.execution_ids]
-        self.results += await unblock_waiters(self._engine, rows, self._budget.budget_id)
+        # They are claimed in this order too. Without `per`, those that start first may use up all the room.
+        commands = [
+            UnblockWaiterArgs(execution_id=execution_id, waits_for=self._budget.budget_id, place=place)
+            for place, execution_id in enumerate(dict.fromkeys(offered.execution_ids), len(self.results))
+        ]
+        self.results += await self._engine.execute_unrestricted(commands, actor=ACTOR)
         return offered.execution_ids
 
     async def _load(self, ids: list[str]) -> dict[str, Execution]:
@@ -199,17 +214,19 @@ class _Waker:
         if any(blocker.waits_for == budget_id for blocker in execution.blockers):
             return [RoomWanted(execution_id=own_id, amounts={})]
         calls: list[RoomWanted] = []
-        for wait in sorted(execution.awaited_headroom, key=lambda wait: not wait.is_nested):
-            if wait.budget_id == budget_id:
-                wanted = RoomWanted(
-                    execution_id=own_id,
-                    amounts=wait.amounts,
-                    is_nested=wait.is_nested,
-                    is_cleanup=execution.is_undoing,
-                    follows_others=wait.follows_others,
-                )
-                calls += [wanted] * min(max(wait.calls, 1), PAGE - len(calls))
+        for wait in self._waits(execution):
+            wanted = RoomWanted(
+                execution_id=own_id,
+                amounts=wait.amounts,
+                is_nested=wait.is_nested,
+                is_cleanup=execution.is_undoing,
+            )
+            calls += [wanted] * min(max(wait.calls, 1), PAGE - len(calls))
         return calls
+
+    def _waits(self, execution: Execution) -> list[HeadroomWait]:
+        waits = (wait for wait in execution.awaited_headroom if wait.budget_id == self._budget.budget_id)
+        return sorted(waits, key=lambda wait: not wait.is_nested)
 
     def _turn_of(self, execution: Execution) -> Turn:
         _, scope, order, member = budget_turn_row(execution, self._budget.budget_id)

@@ -29,7 +29,7 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
+from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs, WantedAmount
 from flowfabric.core.journal.roles import Role, enclosing_calls
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.outages import may_pass
@@ -466,6 +466,8 @@ class ReserveBlock:
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, amount, is_own=budget_id is None)
         self._retry_at = refused.retry_at
+        others = tuple(one for one in self._accounts if one is not None and one != budget_id)
+        shared = self._share(budget_id, amounts).items() if others else ()
         return HeadroomWait(
             budget_id=budget_id,
             dimension=refused.dimension,
@@ -473,7 +475,8 @@ class ReserveBlock:
             held=refused.held,
             other_amounts=refused.other_amounts,
             is_nested=refused.is_nested,
-            follows_others=len(tried) > 1,
+            other_budget_ids=others,
+            all_amounts=tuple(WantedAmount(dimension=name, amount=part) for name, part in shared),
         )
 
     async def _release_after(

@@ -79,6 +79,12 @@ def after_release(budget: Budget, pacing: Pacing, amounts: dict[str, int]) -> Pa
     return replace(pacing, turns_us=turns_us, grants_us=grants_us)
 
 
+def after_refusal(pacing: Pacing, amounts: dict[str, int]) -> Pacing:
+    """Return the pacing after a call that had its turn was refused. The next turn is at the next grant."""
+    grants_us = {name: at for name, at in pacing.grants_us.items() if amounts.get(name)}
+    return replace(pacing, turns_us=pacing.turns_us | grants_us)
+
+
 def after_settlement(pacing: Pacing, reserved: dict[str, int], spent: dict[str, int]) -> Pacing:
     """Return the pacing with a call's cost in its averages. A refused call says nothing about costs."""
     costs = dict(pacing.costs)

@@ -8,6 +8,11 @@
 - A nested reservation ignores promises, and one that cannot fit beside the stalled reservations gets none.
   So promises add no deadlock; see ``stalls``.
 
+A call that another of its budgets cannot serve now is woken to wait in that one, and others may use its room.
+The slower budget notes it with a promise that *yields*, so that it does not send its whole backlog to the
+faster one. If both have a backlog, they might never have room at once. So the slower one keeps the room for
+one call at a time that has already waited in both.
+
 Without promises, each settlement would wake other executions for the same room.
 
 With ``per``, a step's second call goes first. A call beside a running step joins the queue when its run
@@ -23,11 +28,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.budgets import OnHardLimit
-from flowfabric.core.commands import OfferRoomArgs, RoomOffered, RoomWanted
+from flowfabric.core.commands import Obstacle, OfferRoomArgs, RoomOffered, RoomWanted
 from flowfabric.core.records import Budget, BudgetUsage, RoomPromise, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.budgets.manage import can_ever_fit, fits, get_usage, schedule_wake, slice_ms
-from flowfabric.core.rules.budgets.pacing import after_grant, after_turn, grant_times, pacing_of, turn_times
+from flowfabric.core.rules.budgets.pacing import (
+    after_grant,
+    after_refusal,
+    after_turn,
+    grant_times,
+    pacing_of,
+    turn_times,
+)
 lazy from flowfabric.core.work import Work
 
 PROMISE_MS: Final = 5_000
@@ -45,20 +57,11 @@ def live_promises(usage: BudgetUsage, now: int) -> list[RoomPromise]:
     return [promise for promise in usage.promises if promise.until > now]
 
 
-def taken_before(
-    promises: Iterable[RoomPromise], usage: BudgetUsage, execution_id: str | None
-) -> Counter[str]:
-    """Return the usage together with the promises before an execution's own, or with all if it has none."""
-    taken = Counter(usage.usage)
-    for promise in _ahead(promises, execution_id):
-        taken.update({name: amount * promise.calls for name, amount in promise.amounts.items()})
-    return taken
-
-
 def lacking_dimensions(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> list[str]:
     """Return the dimensions in which a reservation cannot be granted now. A hold affects them all."""
     promises = live_promises(usage, now) if budget.per_ms and not wanted.is_nested else []
-    taken = taken_before(promises, usage, wanted.execution_id) if promises else usage.usage
+    ahead = _binding_ahead(promises, wanted, now)
+    taken = _taken_with(ahead, usage) if ahead else usage.usage
     lacking = _lacking(budget, usage, taken, wanted.amounts)
     lacking = lacking or [name for name, at in paced_times(budget, usage, wanted, now).items() if at > now]
     return lacking if budget.hold_end(now) is None else lacking or [*budget.hard_limits] or ["any"]
@@ -71,7 +74,7 @@ def paced_times(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int
     promises, grants = live_promises(usage, now), grant_times(budget, pacing, wanted.amounts)
     if _has_turn(promises, wanted):
         return grants
-    ahead = () if wanted.is_nested else _ahead(promises, wanted.execution_id)
+    ahead = () if wanted.is_nested else _binding_ahead(promises, wanted, now)
     turns = turn_times(budget, pacing, wanted.amounts, ahead)
     return {name: max(at, turns[name]) for name, at in grants.items()}
 
@@ -100,6 +103,8 @@ def note_waiter(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
     """
     promises = {promise.execution_id: promise for promise in live_promises(usage, work.now)}
     is_first = not any(promise.is_waiting for promise in promises.values())
+    if usage.pacing is not None and _has_turn(promises.values(), wanted):
+        usage.pacing = after_refusal(usage.pacing, wanted.amounts)
     lifetime_ms = _check_ms(budget) if stays else PROMISE_MS
     if not _may_keep_room(budget, usage, wanted):
         promises.pop(wanted.execution_id, None)
@@ -139,6 +144,20 @@ def use_promise(work: Work, budget: Budget, usage: BudgetUsage, wanted: RoomWant
         schedule_wake(work.edit(budget), work.now)
 
 
+def returnable_promise(usage: BudgetUsage, execution_id: str, now: int) -> RoomPromise | None:
+    """Return the promise that an execution gets back if another budget refuses the call that uses it."""
+    for own in live_promises(usage, now):
+        if own.execution_id == execution_id and own.yields_at is not None:
+            return replace(own, calls=1, is_waiting=False, yields_at=own.until if _never_yields(own) else now)
+    return None
+
+
+def return_promise(usage: BudgetUsage, promise: RoomPromise) -> None:
+    """Give a released reservation's promise back. ``usage`` must be an editable copy."""
+    if len(_ahead(usage.promises, promise.execution_id)) == len(usage.promises) < PROMISES_MAX:
+        usage.promises = (promise, *usage.promises)
+
+
 def next_check_at(
     budget: Budget, usage: BudgetUsage, now: int, *, has_waiters: bool, checked_at: int
 ) -> int | None:
@@ -149,7 +168,8 @@ def next_check_at(
     if not (has_waiters or budget.per_ms):
         return None
     promises = live_promises(usage, now)
-    times = [promise.until for promise in promises]
+    times = [promise.yields_at or promise.until for promise in _binding(promises, now)]
+    times += [promise.until for promise in promises]
     waiting = [promise for promise in promises if promise.is_waiting]
     if pacing := pacing_of(budget, usage, now):
         turns = [
@@ -217,7 +237,8 @@ class _Line:
             return
         ahead = [] if wanted.is_nested else _ahead(promises.values(), execution_id)
         amounts = wanted.amounts or unknown_amounts(budget)
-        has_room = budget.hold_end(now) is None and self._fits(amounts, ahead)
+        is_held = budget.hold_end(now) is not None
+        has_room = not is_held and self._fits(amounts, _binding(ahead, now))
         has_turn = _has_turn(promises.values(), wanted)
         is_denied = budget.on_hard_limit is OnHardLimit.DENY and wanted.amounts and not wanted.is_cleanup
         needs_no_room = has_room and (wanted.is_parked or not wanted.amounts)
@@ -228,17 +249,41 @@ class _Line:
             promises.pop(execution_id, None)
         elif execution_id not in promises and (self.is_full or len(promises) >= PROMISES_MAX):
             self.is_full = True
+        elif wanted.obstacle and not is_held and self._passes_on(wanted, wanted.obstacle, ahead):
+            promises.pop(execution_id, None)
         elif has_room and (has_turn or self._take_turn(amounts, ahead)):
-            # Its other budgets may make it wait again, and it would never find room in all at once.
-            until = now + PROMISE_MS + (RECHECK_MS if wanted.follows_others else 0)
-            promises[execution_id] = _promise(wanted, until, is_waiting=False)
+            promises[execution_id] = self._promise(wanted, is_waiting=False)
             self.chosen.append(execution_id)
         else:
             self.is_full, known = True, promises.get(execution_id)
             # A promise is renewed only shortly before its end, so that most offers write nothing.
             is_kept = known is not None and known.is_waiting and known.until > now + RECHECK_MS
             if not is_kept:
-                promises[execution_id] = _promise(wanted, now + RECHECK_MS + PROMISE_MS, is_waiting=True)
+                promises[execution_id] = self._promise(wanted, is_waiting=True)
+
+    def _passes_on(self, wanted: RoomWanted, obstacle: Obstacle, ahead: list[RoomPromise]) -> bool:
+        """Wake or pass over a call that another budget cannot serve, and return False if it stays in line."""
+        binding = _binding(ahead, self._now)
+        has_room = self._fits(wanted.amounts, binding)
+        if not obstacle.is_slower:
+            # Twice as many are sent as fit, so that one already waits there when both have room again.
+            sent = [promise for promise in ahead if promise not in binding]
+            return has_room and not self._fits(wanted.amounts, binding + sent[1::2])
+        if not self._fits({name: min(amount, 1) for name, amount in wanted.amounts.items()}, binding):
+            return False  # No other call fits either.
+        if obstacle.is_asked_first and not obstacle.has_sent:
+            self.chosen.append(wanted.execution_id)
+            return True
+        # It needs room here for a moment to reach the other queue, but makes no smaller call wait for that.
+        return obstacle.has_sent or not has_room
+
+    def _promise(self, wanted: RoomWanted, *, is_waiting: bool) -> RoomPromise:
+        soon, late, obstacle = self._now + PROMISE_MS, self._now + PROMISE_MS + RECHECK_MS, wanted.obstacle
+        if obstacle is None or obstacle.is_slower:
+            return _promise(wanted, late if is_waiting else soon, is_waiting=is_waiting)
+        is_kept = is_waiting or (obstacle.was_awaited and not any(map(_never_yields, self.promises.values())))
+        yields_at = late if is_kept else self._now if obstacle.is_asked_first else soon
+        return replace(_promise(wanted, late, is_waiting=is_waiting), yields_at=yields_at)
 
     def _add_call(self, wanted: RoomWanted) -> None:
         """Extend a woken execution's promise to another of its calls, if that fits beside all promises."""
@@ -250,7 +295,7 @@ class _Line:
                 self.promises[own.execution_id] = replace(own, amounts=amounts, calls=own.calls + 1)
 
     def _fits(self, amounts: dict[str, int], ahead: Iterable[RoomPromise]) -> bool:
-        return not _lacking(self._budget, self._usage, taken_before(ahead, self._usage, None), amounts)
+        return not _lacking(self._budget, self._usage, _taken_with(ahead, self._usage), amounts)
 
     def _take_turn(self, amounts: dict[str, int], ahead: Iterable[RoomPromise]) -> bool:
         """Take a call's turn in a paced budget, and return False if it has not come yet."""
@@ -269,11 +314,12 @@ def _offer_to_any(
     # Executions that leave their room unused may spend nothing. Those that wait for the budget to open must
     # not be held back for them, and are blocked again at their claim if the budget closes.
     is_unused = any(promise.until <= now for promise in promises)
-    taken = taken_before(live_promises(usage, now), usage, None)
+    taken = _taken_with(live_promises(usage, now), usage)
     chosen, promised = [], Counter[str]()
     for wanted in waiters:
         amounts = wanted.amounts or unknown_amounts(budget)
-        needs_no_room = wanted.is_parked and not _lacking(budget, usage, usage.usage, wanted.amounts)
+        is_parked = wanted.is_parked or (wanted.obstacle is not None and wanted.obstacle.is_slower)
+        needs_no_room = is_parked and not _lacking(budget, usage, usage.usage, wanted.amounts)
         if _is_too_large(budget, wanted) or needs_no_room or (not wanted.amounts and is_unused):
             chosen.append(wanted.execution_id)
         elif not _lacking(budget, usage, taken, amounts) or not (wanted.amounts or promises or promised):
@@ -292,8 +338,29 @@ def _offer_to_any(
     return chosen, tuple(promises)
 
 
-def _ahead(promises: Iterable[RoomPromise], execution_id: str | None) -> list[RoomPromise]:
+def _taken_with(promises: Iterable[RoomPromise], usage: BudgetUsage) -> Counter[str]:
+    taken = Counter(usage.usage)
+    for promise in promises:
+        taken.update({name: amount * promise.calls for name, amount in promise.amounts.items()})
+    return taken
+
+
+def _binding_ahead(promises: Iterable[RoomPromise], wanted: RoomWanted, now: int) -> list[RoomPromise]:
+    ahead = _ahead(promises, wanted.execution_id)
+    return [one for one in ahead if one.yields_at is None] if wanted.is_returning else _binding(ahead, now)
+
+
+def _binding(promises: Iterable[RoomPromise], now: int) -> list[RoomPromise]:
+    return [promise for promise in promises if promise.yields_at is None or promise.yields_at > now]
+
+
+def _ahead(promises: Iterable[RoomPromise], execution_id: str) -> list[RoomPromise]:
+    """Return the promises before an execution's own, or all if it has none."""
     return list(takewhile(lambda promise: promise.execution_id != execution_id, promises))
+
+
+def _never_yields(promise: RoomPromise) -> bool:
+    return promise.yields_at == promise.until and not promise.is_waiting
 
 
 def _has_turn(promises: Iterable[RoomPromise], wanted: RoomWanted) -> bool:

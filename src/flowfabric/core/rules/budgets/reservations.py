@@ -62,7 +62,14 @@ from flowfabric.core.rules.budgets.manage import (
     without_lowering,
 )
 from flowfabric.core.rules.budgets.pacing import after_release, after_settlement
-from flowfabric.core.rules.budgets.promises import lacking_dimensions, note_waiter, pace_grant, use_promise
+from flowfabric.core.rules.budgets.promises import (
+    lacking_dimensions,
+    note_waiter,
+    pace_grant,
+    return_promise,
+    returnable_promise,
+    use_promise,
+)
 from flowfabric.core.rules.budgets.stalls import EnclosingBlocks
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
@@ -142,7 +149,12 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     is_held = budget.hold_end(work.now) is not None
     usage = work.edit(get_usage(work, budget)) if is_held else _share_or_usage(work, budget, amounts)
     is_cleanup = only_delays(budget, execution)
-    wanted = RoomWanted(execution_id=args.execution_id, amounts=amounts, is_cleanup=is_cleanup)
+    wanted = RoomWanted(
+        execution_id=args.execution_id,
+        amounts=amounts,
+        is_cleanup=is_cleanup,
+        is_returning=execution.has_waited_for_other_budget(budget.budget_id),
+    )
     is_spared = spends_for_rollback(execution) and not is_cleanup
     is_exempt = args.is_forced or is_spared or not (amounts or is_held)
     if (
@@ -157,6 +169,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     if isinstance(usage, BudgetUsage) and usage.pacing:
         pace_grant(budget, usage, wanted, work.now)
     if isinstance(usage, BudgetUsage) and usage.promises and any(amounts.values()):
+        reservation = replace(reservation, promise=returnable_promise(usage, args.execution_id, work.now))
         use_promise(work, budget, usage, wanted)
     if isinstance(usage, BudgetUsage) and usage.stalled:
         EnclosingBlocks(work, budget, execution, args).note_answer(usage)
@@ -211,6 +224,8 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     if not reservation.has_lapsed:
         _unreserve(usage, reservation)
     _remove_reservation(ledger, reservation)
+    if isinstance(usage, BudgetUsage) and budget.per_ms and reservation.promise and not args.spent:
+        return_promise(usage, reservation.promise)
     if isinstance(usage, BudgetUsage) and usage.pacing:
         usage.pacing = (
             after_settlement(usage.pacing, reservation.amounts, spent)

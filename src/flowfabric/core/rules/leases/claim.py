@@ -435,7 +435,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     execution.blockers = ()
     execution.continuation = Continuation.NONE
     execution.grant = execution.hold_back = None
-    execution.lacks_headroom = False
+    execution.lacks_headroom, execution.wake_place = False, 0
     clear_wake_conditions(execution)
     if attempt.timeout_ms is not None and execution.rollback is None:
         execution.attempt = replace(attempt, timeout_at=min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX))
