@@ -4,7 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.contracts.branches import HeadroomWait
-from flowfabric.contracts.budgets import EnforcementMode
+from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit
 from flowfabric.contracts.conditions import (
     ByName,
     Composite,
@@ -17,6 +17,7 @@ from flowfabric.contracts.conditions import (
 from flowfabric.contracts.flows import EdgeSnapshot, FlowCancellationPolicy
 from flowfabric.contracts.journal import FailedTry
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
+from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.questions import ApprovalTerms
 from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.contracts.replies import AwaitedValue
@@ -89,14 +90,15 @@ def blocked(kind, detail="", after=None, *, blocker=None, **fields):
     )
 
 
-def budget(used=10, *, expiring=((20, 4), (40, 6)), per=MINUTE, **fields):
+def budget(used=10, *, expiring=((20, 4), (40, 6)), per=MINUTE, overrides=(), pacing=None, **fields):
     """Return a budget of ten requests, and its usage. ``expiring`` has pairs of seconds and requests."""
-    settings = records.Settings(declared={records.PER: per})
+    settings = records.Settings(declared={records.PER: per}, overrides=overrides)
     limits = {"hard_limits": {"requests": 10}, "enforcement_mode": EnforcementMode.STRICT}
+    limits["on_hard_limit"] = OnHardLimit.PAUSE
     parts = tuple((NOW + after * SECOND, {"requests": amount}) for after, amount in expiring if per)
     return (
         record(records.Budget, budget_id="id", name="llm", settings=settings, **limits, **fields),
-        record(records.BudgetUsage, usage={"requests": used}, expiring=parts),
+        record(records.BudgetUsage, usage={"requests": used}, expiring=parts, pacing=pacing),
     )
 
 
@@ -321,6 +323,10 @@ SITUATIONS = {
     "a budget on hold": wanting(1, held_until=NOW + 30 * SECOND),
     "a full budget on hold": wanting(5, held_until=NOW + 30 * SECOND),
     "a budget after its hold": wanting(1, held_until=NOW - SECOND),
+    "a paced budget": wanting(1, 9, pacing=records.Pacing(until=NOW + MINUTE)),
+    "a lowered budget": wanting(
+        11, overrides=(Override(setting="hard.requests", value=10, declared=20, changed_at=NOW),)
+    ),
     "a budget beside children": blocked(BlockerKind.CHILDREN, budget=budget()),
     "a budget, by hand": blocked(BlockerKind.BUDGET),
     "a quota": blocked(BlockerKind.QUOTA, "quota policy mail: 4 are running", blocker={"waits_for": "id"}),

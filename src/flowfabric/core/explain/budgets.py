@@ -97,7 +97,7 @@ def _with_override(reason: Reason, facts: Facts, budget: Budget, dimension: str,
     return replace(
         reason,
         sentence=f"{reason.sentence} {cause}",
-        advice="Remove or raise the override, or cancel the run.",
+        advice="Raise or remove the override, or cancel the run.",
         command=shell_command(
             facts.execution.namespace, "budget", "remove-overrides", name, "--setting", setting
         ),
