@@ -98,6 +98,18 @@ class RateLimitConformance(StoreSuite):
         await bed.advance(1_000)
         assert await claim_some(bed) == [execution_id]
 
+    async def test_after_a_hold_waiters_are_woken_and_granted_one_at_a_time(self, bed: Bed) -> None:
+        budget_id = await new_budget(bed, hard=3, per_ms=PER_MS, on_hard_limit=PAUSE)
+        await bed.execute(HoldBudgetArgs(budget_id=budget_id, duration_ms=1_000))
+        first, second, _ = [await waiting(bed, budget_id, 1) for _ in range(3)]
+        claims = []
+        for pause_ms in (1_000, 2_300):
+            await bed.advance(pause_ms)
+            claims += await claim_work(bed)
+        assert [claim.execution_id for claim in claims] == [first, second]
+        answers = [await reserve(bed, budget_id, claim, 1) for claim in claims]
+        assert [type(answer) for answer in answers] == [UsageCounted, OverLimit]
+
     async def test_room_goes_to_tenants_in_turn_and_is_kept_for_them(self, bed: Bed) -> None:
         budget_id = await new_budget(bed, hard=10, per_ms=PER_MS, on_hard_limit=PAUSE)
         await spend(bed, budget_id, 10)
