@@ -15,7 +15,7 @@ from importlib import import_module
 
 import msgspec
 
-from bench import fleet, peers, provider_limits, scale, tenant_turns
+from bench import fleet, peers, provider_limits, scale, strict_provider, tenant_turns
 from bench.report import Benchmark, report
 from bench.rig import StoreSetup
 from bench.rounds import add_options
@@ -44,7 +44,11 @@ NAMES = (
 )
 VALKEY_NAMES = ("memory", "client")
 """The benchmarks that need a Valkey server. They start one unless a store is chosen."""
-SHARING = {"tenant-turns": tenant_turns, "provider-limits": provider_limits}
+SHARING = {
+    "tenant-turns": tenant_turns,
+    "provider-limits": provider_limits,
+    "strict-provider": strict_provider,
+}
 """The benchmarks in which two worker processes share a PostgreSQL or Valkey server of their own."""
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from bench import peers, provider_limits, scale, tenant_turns
+from bench import peers, provider_limits, scale, strict_provider, tenant_turns
 from bench.rig import StoreSetup, open_rig
 from bench.scene import descendants
 
@@ -53,3 +53,10 @@ def test_the_workload_of_a_providers_limits_does_its_work() -> None:
     assert 0 < requests.value <= requests.ceiling
     assert 0 < tokens.value <= tokens.ceiling
     assert 0 < share.value <= 100
+
+
+def test_the_workload_of_a_provider_that_counts_each_second_does_its_work() -> None:
+    failed, share, refused = strict_provider.measure(StoreSetup("valkey"), window_s=3)
+    assert failed.value == 0
+    assert 0 < share.value <= 100
+    assert refused.value < 100
