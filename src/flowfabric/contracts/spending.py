@@ -107,6 +107,9 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
 class UsageSettled(Outcome, tag="Settled"):
     """The reservation is settled, either by this request or by an earlier request."""
 
+    has_window: bool = False
+    """After a partial settlement, whether the budget has ``per``."""
+
 
 SettleUsageResult: TypeAlias = UsageSettled
 
@@ -123,6 +126,8 @@ class SettleUsageArgs(Command[SettleUsageResult]):
     budget_id: BudgetId | None = None
     if_limited: AmountByDimension = msgspec.field(default_factory=dict)
     """See ``ReserveUsageArgs``."""
+    is_partial: bool = False
+    """With a budget, settle reserved amounts up to the running total ``spent``. The rest stays open."""
 
 
 RecordCostResult: TypeAlias = UsageCounted | OverLimit

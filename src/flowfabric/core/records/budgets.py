@@ -183,6 +183,8 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The id of the handler's ``reserve`` block, which is the same in every re-run."""
     waiter_ids: tuple[str, ...] = ()
     """The reservations inside that block that wait for the budget. With any, this one is stalled."""
+    settled: dict[str, int] = {}
+    """The amounts that partial settlements have taken out of ``amounts``."""
 
     @property
     def is_lasting(self) -> bool:

@@ -191,10 +191,17 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
             raise errors.BudgetNotFound(budget_id=args.budget_id)
         budget = budget_of(work, spender, args.budget_id)
     reservation = _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id)
+    if args.is_partial:
+        if reservation is not None and not reservation.has_lapsed:
+            _settle_part(work, budget, args, reservation)
+        return UsageSettled(has_window=bool(budget.per_ms))
     if reservation is None:
         return UsageSettled()
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
-    deltas = added(spent, negated(reservation.amounts))
+    # What was settled earlier may have expired already, and is then not given back.
+    rest = added(spent, negated(reservation.settled))
+    rest = {name: max(amount, 0) for name, amount in rest.items()} if budget.per_ms else rest
+    deltas = added(rest, negated(reservation.amounts))
     if reservation.has_lapsed and budget.per_ms:
         # The reserved amounts may have expired already, so none of them is given back.
         deltas = {name: max(delta, 0) for name, delta in deltas.items()}
@@ -241,6 +248,23 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
         date_settled_usage(work, budget, usage)
         _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
+
+
+def _settle_part(work: Work, budget: Budget, args: SettleUsageArgs, reservation: UsageReservation) -> None:
+    """Turn a part of an open reservation into settled usage, which can expire. The total is the same."""
+    part = dict((Counter(args.spent) - Counter(reservation.settled)) & Counter(reservation.amounts))
+    if not part:
+        return
+    usage, ledger = _share_or_usage(work, budget, {}), ledger_of(work, budget, args.execution_id)
+    before = settled_usage(usage) if isinstance(usage, BudgetUsage) else {}
+    _unreserve(usage, replace(reservation, amounts=part))
+    amounts, settled = added(reservation.amounts, negated(part)), added(reservation.settled, part)
+    rest = replace(reservation, amounts=amounts, settled=settled)
+    ledger.reservations = tuple(rest if one == reservation else one for one in ledger.reservations)
+    if isinstance(usage, BudgetUsage):
+        warn_of_soft_limits(work, budget, args.execution_id, usage, before)
+        date_settled_usage(work, budget, usage)
+        _wake_refused(work, budget, usage)
 
 
 def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare | BudgetUsage:
