@@ -86,7 +86,7 @@ async def test_a_crash_never_repeats_a_recorded_request(ff, provider, framework,
 
 
 async def waits_and_counts(ff, provider, framework, stream):
-    provider.script = [None, (429, {"retry-after": "3600"})]
+    provider.script = [None, (429, {"retry-after": "300"})]
     budget = await ff.create_budget("models", hard={"tokens": 1_000})
     await (await ff.submit(handler_for(ff, provider, framework, stream), budgets=["models"])).result()
     return len(provider.requests), (await budget.status()).usage
