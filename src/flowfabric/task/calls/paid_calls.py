@@ -1,7 +1,8 @@
 """The meter for paid calls that an integration makes on a handler's behalf, such as model requests.
 
 - A call is a ``task.reserve`` block inside a step, so it counts each time that it is really made.
-- Known usage counts, and otherwise the reservation does. If neither exists, a warning says so.
+- Known usage counts, and otherwise the larger of an estimate and the reservation. If nothing counts, a
+  warning says so.
 - A request that was sent counts in ``requests``, whatever its answer. Unless the caller names that dimension,
   it counts only in the budgets and limits that have it.
 - Counting never fails the step, since that would lose the answer and pay for it again.
@@ -19,9 +20,8 @@ from typing import Final, Self
 
 from flowfabric import errors
 from flowfabric.codec import Unencodable
-from flowfabric.contracts.budgets import GetBudgetStatusArgs, HoldBudgetArgs
+from flowfabric.contracts.budgets import HoldBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
-from flowfabric.contracts.spending import OverLimit
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.calls.backoff import BRIEF_PAUSE_MS, bounded
@@ -77,8 +77,8 @@ class PaidCall(ReserveBlock):
         ]
         named = {account for block in self._around for account in block._accounts if account is not None}
         self._accounts = [*sorted(named.union(self._runtime.budget_ids)), None]
-        await self._borrow()
         try:
+            await self._borrow()
             await self.enter()
         except BaseException:
             self._return_loans()
@@ -212,31 +212,12 @@ class PaidCall(ReserveBlock):
 
     async def _borrow(self) -> None:
         """Cover this call with the unused amounts of the enclosing blocks' reservations."""
-        for block in self._around:
-            if await _must_reserve_again(block):
-                await self._reserve_again(block)
         self._loans = self._credits = self._spread(self._amounts, ReserveBlock._lend)
-
-    async def _reserve_again(self, block: ReserveBlock) -> None:
-        """Charge the requests of an enclosing block, and give it a new reservation for the next try.
-
-        Otherwise the try would wait for a further request while the block holds the refused one, which
-        cannot expire. Once all of a budget's calls were refused, they would wait for each other.
-        """
-        async with self._journal.unjournalled("reserve"):
-            await self._runtime.begin()
-            async with block._lock:
-                if not _has_used_only_requests(block):
-                    return
-                step, block._inner = next(reversed(block._begun)), {}
-                await block._record(counted=block._counted)
-                await block._charge(block._uncounted({REQUESTS: block._amounts[REQUESTS]}))
-                block.reservation_id = ""
-        if isinstance(block, PaidCall):
-            block._return_loans()
-            await block._borrow()
-        async with self._journal.unjournalled("reserve"):
-            await block.cover(step)
+        for block in self._around:
+            requests = block._amounts.get(REQUESTS, 0)
+            lacks_room = any(self._share(one, self._amounts)[REQUESTS] for one in block._accounts if one)
+            if lacks_room and requests > block._spent_requests[block.reservation_id]:
+                await block.spend_requests(requests)
 
     def _spread(
         self, amounts: Amounts, take: Callable[[ReserveBlock, str, int], int]
@@ -267,10 +248,6 @@ class PaidCall(ReserveBlock):
         requests = self._uncovered(account, amounts).get(REQUESTS)
         return {REQUESTS: requests} if requests and account is None and not self._names_requests else {}
 
-    def _overdraws(self, refused: OverLimit) -> bool:
-        # Waiting could be a deadlock. The block around has reserved too few requests, and exceeds the limit.
-        return bool(refused.held) and refused.dimension == REQUESTS
-
     def _uncovered(self, account: str | None, amounts: Amounts) -> Amounts:
         share = dict(amounts)
         for block, name, amount in self._credits:
@@ -278,8 +255,20 @@ class PaidCall(ReserveBlock):
                 share[name] = max(share[name] - amount, 0)
         return share
 
+    def _include_in(self, block: ReserveBlock, name: str, amount: int) -> int:
+        """Add a cost to an enclosing block's, and return the part that the block will charge.
+
+        Requests that are lent to another call stay with it. Otherwise this call would give back its own
+        room, and a request that was sent would be missing from the window until that call ends.
+        """
+        room, covered = block._room(name), block._include(name, amount)
+        if name != REQUESTS:
+            return covered
+        loan = sum(part for lender, lent, part in self._loans if lender is block and lent == name)
+        return min(amount, loan + max(room - block._lent[name], 0))
+
     async def _charge(self, cost: Amounts) -> None:
-        self._credits = self._spread(cost if self.reservation_id else {}, ReserveBlock._include)
+        self._credits = self._spread(cost if self.reservation_id else {}, self._include_in)
         for block in {block: None for block, _, _ in self._credits}:
             if isinstance(block, PaidCall):
                 block._names_requests |= self._names_requests
@@ -309,33 +298,6 @@ def has_counted(runtime: Runtime, answer_id: str) -> bool:
 
 def _without_requests(amounts: Amounts) -> Amounts:
     return {name: amount for name, amount in amounts.items() if name != REQUESTS}
-
-
-def _has_used_only_requests(block: ReserveBlock) -> bool:
-    """Return whether the paid calls in a block have used up its requests, and have cost nothing else."""
-    # What a paid call has spent is only its reservation until it ends.
-    has_own_cost = block._spent and (block._has_results or not isinstance(block, PaidCall))
-    return bool(
-        0 < block._amounts.get(REQUESTS, 0) <= block._inner.get(REQUESTS, 0)
-        and block.is_open
-        and block.reservation_id
-        and block._begun
-        and not (has_own_cost or +block._lent or any(_without_requests(block._inner).values()))
-    )
-
-
-async def _must_reserve_again(block: ReserveBlock) -> bool:
-    """Return whether a block holds only used requests in a budget that limits them."""
-    if not _has_used_only_requests(block) or block._runtime.claim.rollback is not None:
-        return False
-    for budget_id in filter(None, block._accounts):
-        try:
-            status = await block._runtime.leased.execute(GetBudgetStatusArgs(budget_id=budget_id))
-        except errors.BudgetNotFound:
-            return True  # The limits of another namespace's budget cannot be read.
-        if status.hard_limits.get(REQUESTS):
-            return True
-    return False
 
 
 def _counted(runtime: Runtime, answer_id: str) -> tuple[JournalKey, list[Amounts]]:

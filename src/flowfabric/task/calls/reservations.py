@@ -9,6 +9,7 @@
   ``BlockState``. A block inside a step writes no entries unless it contains steps.
 - A block's cost includes the paid calls that integrations meter inside it; see ``paid_calls``. Its
   reservation covers them as far as it reaches, and they charge the excess themselves.
+- The ``requests`` of a block cover each of its steps once; see ``further_tries``.
 
 An uncaught ``BudgetExceeded`` fails the run without a retry, because a retry could pay again. That also holds
 when it is the ``__cause__`` of any exception but ``Retry``.
@@ -107,6 +108,8 @@ class ReserveBlock:
         self._inner: Amounts = {}
         self._lent: Counter[str] = Counter()
         """The reserved amounts on which running paid calls inside the block rely."""
+        self._spent_requests: Counter[str] = Counter()
+        """For each reservation's id, the requests that ``spend_requests`` has taken out of it."""
         self.at_work = ExitStack()
         """Marks the handler as busy from ``open`` until the block has been left."""
 
@@ -274,6 +277,30 @@ class ReserveBlock:
         await self._record(reservation_id=self.reservation_id, step=step, counted=self._counted)
         self._begun[step] = self._runtime.claim.attempt_index
 
+    async def spend_requests(self, total: int) -> list[str]:
+        """Settle reserved requests ahead of the block's end, and return the ids of its budgets with ``per``.
+
+        A request cannot expire while it is reserved. So if blocks kept their used requests while they wait
+        for further ones, they would wait for each other.
+        """
+        runtime, reservation_id, windows = self._runtime, self.reservation_id, []
+        for budget_id in filter(None, self._accounts if reservation_id else ()):
+            command = SettleUsageArgs(
+                execution_id=runtime.execution_id,
+                reservation_id=reservation_id,
+                spent={REQUESTS: total},
+                budget_id=budget_id,
+                is_partial=True,
+            )
+            if (await runtime.leased.execute(command)).has_window:
+                windows.append(budget_id)
+        self._spent_requests[reservation_id] = max(self._spent_requests[reservation_id], total)
+        return windows
+
+    def id_within(self, step: str) -> str:
+        """Return an id for a step's own reservation in the block, which is the same in every re-run."""
+        return uuid.uuid5(_RESERVATION_IDS, ascii((self.block_id, step))).hex
+
     # The paid calls in the block
 
     def _lend(self, name: str, amount: int) -> int:
@@ -374,10 +401,6 @@ class ReserveBlock:
     async def _charge(self, cost: Amounts) -> None:
         await self._settle(self.reservation_id, cost)
 
-    def _overdraws(self, _refused: OverLimit) -> bool:
-        """Return whether a refused reservation is made all the same."""
-        return False
-
     def _share(self, _account: str | None, amounts: Amounts) -> Amounts:
         """Return the part of the amounts that this block itself reserves in an account, or charges to it."""
         return amounts
@@ -461,8 +484,6 @@ class ReserveBlock:
             # recorded before the cancellation.
             await runtime.rerun()
         amount = self._share(budget_id, amounts).get(refused.dimension, 0)
-        if budget_id is not None and refused.on_hard_limit is OnHardLimit.DENY and self._overdraws(refused):
-            return await self._try_to_reserve(reservation_id, amounts, is_forced=True)
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, amount, is_own=budget_id is None)
         self._retry_at = refused.retry_at
@@ -506,7 +527,10 @@ class ReserveBlock:
     def held_in(self, budget_id: str | None) -> Amounts:
         """Return the amounts that the block holds in a budget, or in the execution's own limits."""
         is_held = self.is_open and self.reservation_id and budget_id in self._accounts
-        return self._share(budget_id, self._uncounted(self._amounts)) if is_held else {}
+        held = self._share(budget_id, self._uncounted(self._amounts)) if is_held else {}
+        if budget_id is not None and REQUESTS in held:
+            held[REQUESTS] = max(held[REQUESTS] - self._spent_requests[self.reservation_id], 0)
+        return held
 
     async def _settle(
         self, reservation_id: str, spent: Amounts, accounts: list[str | None] | None = None

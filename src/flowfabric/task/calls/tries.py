@@ -64,6 +64,7 @@ from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+lazy from flowfabric.task.calls.further_tries import reserve_try, try_in_rooms
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -151,10 +152,7 @@ class Tries:
             else plain
         )
         while True:
-            if self._next_at is not None:
-                await self._until_next_try(self._next_at)
-            if self._options.deadline_ms is not None:
-                await self._check_deadline(self._options.deadline_ms, function)
+            this_try = await self._next_try(try_once, function)
             if shielded is not None:
                 self._try.shielded_task = self._call.task
                 await journal.leased.shield(self._try, journal.run)
@@ -162,7 +160,7 @@ class Tries:
                 shielded.begin_try(self._journal_key)
             gate = Gate(journal.run, self._call.task)
             try:
-                one_try = try_once(function, gate)
+                one_try = this_try(function, gate)
                 value = await (self._outlast_caller(one_try, gate) if has_undo else one_try)
                 self._try.has_ended = True
                 journal.leased.note_try(self._call.branch.path)
@@ -205,11 +203,22 @@ class Tries:
             log.exception("%s has failed after the run was cancelled or had expired", self.describe())
             raise
 
-    async def _until_next_try(self, next_at: int) -> None:
-        if (latest := self._latest) and latest.failed_try and not latest.failed_try.is_last:
-            self._journal.retried[self._journal_key] = latest.name, latest.ordinal
-        await self._runtime.sleep_until(next_at)
-        await self._runtime.begin()
+    async def _next_try(self, try_once: TryOnce, function: functools.partial[Any]) -> TryOnce:
+        """Wait until the next try is due and has room, and return the function that makes it."""
+        if self._next_at is not None:
+            if (latest := self._latest) and latest.failed_try and not latest.failed_try.is_last:
+                self._journal.retried[self._journal_key] = latest.name, latest.ordinal
+            await self._runtime.sleep_until(self._next_at)
+            await self._runtime.begin()
+        if (deadline_ms := self._options.deadline_ms) is not None:
+            await self._check_deadline(deadline_ms, function)
+        if not (enclosing_reservations.get() and self._call.is_step):
+            return try_once
+        if not (rooms := await reserve_try(self._runtime, self._call.key, is_further=self._failed > 0)):
+            return try_once
+        if deadline_ms is not None:
+            await self._check_deadline(deadline_ms, function)
+        return functools.partial(try_in_rooms, rooms, try_once)
 
     async def _outlast_caller(self, one_try: Coroutine[Any, Any, Any], gate: Gate) -> Any:
         """Run a try in an asyncio task of its own, and keep the caller's cancellation from it.
