@@ -33,7 +33,7 @@ async def test_a_stream_without_its_last_event_raises_and_is_requested_again(ff,
             raised.append(str(error))
             raise
 
-    assert (await outcome(chat), raised) == ((True, 0), ["the stream ended before its last event"])
+    assert (await outcome(chat), raised) == ((True, 3), ["the stream ended before its last event"])
 
 
 @both

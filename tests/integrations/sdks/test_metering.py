@@ -257,39 +257,69 @@ async def test_a_failing_usage_function_costs_the_reservation_and_no_answer(ff, 
 
 
 @pytest.mark.parametrize(
-    ("how", "reserved", "warnings"),
-    [("stream", None, 1), ("stream", 100, 0), ("agent", None, 1), ("agent", 100, 0), ("no model", None, 0)],
+    ("how", "reserved", "counted"),
+    [
+        ("stream", None, 300),
+        ("stream", 100, 300),
+        ("stream", 400, 400),
+        ("whole", None, 300),
+        ("with an image", None, 300),
+        ("agent", None, 300),
+        ("agent", 400, 400),
+        ("agent with a client", None, 300),
+        ("no model", None, 0),
+    ],
 )
-async def test_an_uncounted_call_is_never_silent(ff, outcome, caplog, *, how, reserved, warnings):
-    site = Site(
-        {"stream": lambda _: stream_of(chunk("Hi"), "[DONE]"), "agent": lambda _: completion(0)}.get(how)
-    )
+async def test_an_answer_without_usage_counts_an_estimate_from_its_text(
+    ff, outcome, caplog, *, how, reserved, counted
+):
+    prompt, words = "one " * 100, ["two "] * 200
+    site = Site(lambda _: completion(0, "".join(words)))
+    if how == "stream":
+        site.respond = lambda _: stream_of(*map(chunk, words), "[DONE]")
+    if how == "no model":
+        site.respond = lambda _: httpx.Response(200, json={"text": prompt})
+    content = [{"type": "text", "text": prompt}]
+    if how == "with an image":
+        content.append({"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * 10**6}})
 
     @ff.handler
     async def chat(task: Task):
-        for _ in range(2):
-            if how == "agent":
-                await run_agent(
-                    task, agent_on(httpx.AsyncClient(**site.options)), "Hi", reserve_tokens=reserved
-                )
+        if "agent" in how:
+            http = site.client(task) if "client" in how else httpx.AsyncClient(**site.options)
+            await run_agent(task, agent_on(http), prompt, reserve_tokens=reserved)
+        else:
+            path, body = "/orders" if how == "no model" else CHAT, {"messages": [{"content": content}]}
+            await fetch(site.client(task, reserve=tokens(reserved)), "POST", path, stream=True, json=body)
+
+    assert await outcome(chat) == (None, counted)
+    assert "usage" not in caplog.text
+
+
+@pytest.mark.parametrize("layers", ["in turn", "at once", "agent"])
+@pytest.mark.parametrize("limit", [1, 2])
+async def test_blocks_that_reserve_too_few_requests_wait_for_the_others(ff, sim, limit, layers):
+    times = []
+    site = Site(lambda _: times.append(sim.now.timestamp()) or completion(30))
+    await ff.create_budget("model", hard={"requests": limit}, per=60)
+    month = await ff.create_budget("month", hard={"requests": 100, "tokens": 10_000})
+
+    @ff.handler(budgets=["model", "month"])
+    async def chat(task: Task):
+        async def ask(turn):
+            if layers == "agent":
+                await run_agent(task, agent_on(site.client(task)), "Hi")
             else:
-                path = CHAT if how == "stream" else "/orders"
-                await fetch(site.client(task, reserve=tokens(reserved)), "POST", path, stream=True)
+                await site.client(task).post(CHAT, json=turn)
 
-    with caplog.at_level(logging.WARNING):
-        assert await outcome(chat) == (None, 2 * (reserved or 0))
-    assert caplog.text.count("reports no usage, so nothing counts for it") == warnings
+        async with task.reserve(requests=1, tokens=100):
+            if layers == "at once":
+                await task.gather(*map(ask, range(3)))
+            else:
+                for turn in range(3):
+                    await ask(turn)
 
-
-async def test_blocks_that_reserve_too_few_requests_exceed_the_limit_instead_of_failing(ff, sim):
-    site = Site(lambda _: completion(30))
-    await ff.create_budget("model", hard={"requests": 2}, per=60)
-
-    @ff.handler(budgets=["model"])
-    async def chat(task: Task, number: int):
-        async with site.client(task) as http, task.reserve(requests=1, tokens=100):
-            for turn in range(2):
-                await http.post(f"http://site.test{CHAT}", json=[number, turn])
-        return number
-
-    assert [await run.result() for run in await ff.submit_many(chat, range(4))] == [0, 1, 2, 3]
+    for run in await ff.submit_many(chat, [None] * 4):
+        await run.result()
+    assert all(later - earlier >= 60 for earlier, later in zip(times, times[limit:], strict=False))
+    assert (await month.status()).usage == {"requests": 12, "tokens": 400}

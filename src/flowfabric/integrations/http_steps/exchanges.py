@@ -28,7 +28,7 @@ from flowfabric.integrations.http_steps.credentials import (
     plain_cookies_of,
     routing_cookies_of,
 )
-from flowfabric.integrations.http_steps.formats import Answer, Ending, read_answer
+from flowfabric.integrations.http_steps.formats import Answer, Ending, estimate_tokens, read_answer
 from flowfabric.integrations.http_steps.identities import Identity, identity_of, is_account, traits_of
 from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
 from flowfabric.integrations.http_steps.old_identities import old_identity_of
@@ -402,10 +402,21 @@ def _cookie_lines(response: Any) -> list[str]:
 async def _answer_of(request: Any, response: Any, body: bytes) -> Answer:
     if not response.is_success:
         return Answer()
-    arguments = request.method, request.url.path, response.headers.get("content-type", ""), body
-    if len(body) > READ_IN_LOOP_BYTES_MAX:
-        return await run_in_thread(read_answer, *arguments, name="flowfabric-http")
-    return read_answer(*arguments)
+
+    def read() -> Answer:
+        content_type = response.headers.get("content-type", "")
+        answer = read_answer(request.method, request.url.path, content_type, body)
+        if (
+            not answer.is_paid
+            or answer.tokens is not None
+            or answer.is_pending
+            or answer.ending is Ending.ERROR
+        ):
+            return answer
+        return replace(answer, estimated_tokens=estimate_tokens(request.content, content_type, body))
+
+    is_large = len(body) + len(request.content) > READ_IN_LOOP_BYTES_MAX
+    return await run_in_thread(read, name="flowfabric-http") if is_large else read()
 
 
 def _problem_of(transfer: Transfer, answer: Answer, broken: Exception | None) -> tuple[str, str] | None:

@@ -16,8 +16,9 @@ from flowfabric.integrations.http_steps import framing, stream_formats
 from flowfabric.integrations.http_steps.framing import Document, Event, as_object, parse_object
 from flowfabric.integrations.http_steps.stream_formats import DONE, FORMATS, Ending, Events, type_of
 from flowfabric.integrations.http_steps.token_counts import count_tokens
+from flowfabric.integrations.token_estimates import estimated_tokens
 
-__all__ = ["Answer", "Ending", "read_answer"]
+__all__ = ["Answer", "Ending", "estimate_tokens", "read_answer"]
 
 _OPENING_EVENTS: Final = 16
 """A stream is of no known format unless one of this many first events identifies it."""
@@ -81,6 +82,7 @@ class Answer(msgspec.Struct, frozen=True):
         is_pending: whether the answer is still being computed, so that a later fetch reports its usage.
         is_background: whether the answer with that ID may have been created without reporting its usage.
         stated_tokens: the usage in a fetched body that is no known answer, and so may be a report.
+        estimated_tokens: the result of ``estimate_tokens``, if the caller has added it.
     """
 
     ending: Ending = Ending.UNKNOWN
@@ -91,6 +93,7 @@ class Answer(msgspec.Struct, frozen=True):
     is_pending: bool = False
     is_background: bool = False
     stated_tokens: int | None = None
+    estimated_tokens: int = 0
 
 
 def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answer:
@@ -137,6 +140,26 @@ def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answe
         if must_be_json and not parse_object(next(framing.json_lines(body.lstrip())).data):
             return Answer(Ending.CUT, is_paid=True)
     return Answer() if posted is None else _read_stream(posted, path, body, framing.json_lines)
+
+
+def estimate_tokens(request_body: bytes, content_type: str, body: bytes) -> int:
+    """Estimate the tokens of a model's answer that reports none, and of its request."""
+    body, media_type = framing.without_bom(body), content_type.partition(";")[0].strip().lower()
+    first_token = match[1] if (match := _FIRST_TOKEN.match(body)) else b""
+    documents: list[object] = [parse_object(request_body)]
+    if media_type == "application/vnd.amazon.eventstream":
+        events = framing.aws_events(body)
+    elif media_type == "text/event-stream" or first_token in (b"data:", b"event:"):
+        events = framing.server_sent_events(body)
+    elif first_token == b"[":
+        events = framing.array_elements(body)
+    elif first_token != b"{":  # a transcription, or media
+        return estimated_tokens([*documents, body.decode(errors="replace") if "text/" in media_type else ""])
+    elif (document := framing.object_or_none(body)) is not None:
+        return estimated_tokens([*documents, document])
+    else:
+        events = framing.json_lines(body)
+    return estimated_tokens([*documents, *(parse_object(event.data) for event in events)])
 
 
 def _read_document(posted: str | None, path: str, document: Document) -> Answer:

@@ -2,6 +2,7 @@
 
 Fetching a stored answer counts no tokens, unless it is that of a batch or a background request; Vertex AI's
 batches report none. A GET of anything else counts its reported usage only if the client has ``reserve``.
+An answer without usage counts an estimate, or its reservation if that is more. An error has no estimate.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,10 +14,7 @@ from flowfabric.task.integration import REQUESTS, Integration, PaidCall
 Usage = Callable[[], Mapping[str, int] | None]
 
 SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
-_REMEDY: Final = (
-    "Give http_client a reserve=. OpenAI's chat streams report their usage only with "
-    'stream_options={"include_usage": True}.'
-)
+_REMEDY: Final = "Give http_client a reserve=."
 
 
 def reservation_for(run: Integration, request: Any, reserve: dict[str, int]) -> dict[str, int]:
@@ -51,8 +49,8 @@ def count_answer(paid: PaidCall, request: Any, answer: Answer, usage: Usage | No
         is_known = paid.count(lambda: counted)
     else:
         is_known = False
-        if answer.partial_tokens:
-            paid.cost_at_least(tokens=answer.partial_tokens)
+        if at_least := max(answer.partial_tokens, 0 if is_fetch else answer.estimated_tokens):
+            paid.cost_at_least(tokens=at_least)
     if answer.is_paid and not (is_known or is_fetch):
         paid.lacks_usage(_REMEDY)
 

@@ -40,6 +40,7 @@ from flowfabric.integrations.pydantic_ai.sent_requests import count_answer, coun
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.streaming import ending_answers, require_end
 from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
+from flowfabric.integrations.token_estimates import estimated_tokens
 from flowfabric.task.calls.backoff import is_permanent_error
 from flowfabric.task.integration import Integration, PaidCall, set_purpose
 from flowfabric.util.blocks import transparent_context
@@ -266,16 +267,28 @@ async def _metered(request: _Request, paid: PaidCall, *, is_streamed: bool = Fal
         try:
             require_end(response)
         except ModelConnectionError:
-            paid.cost_at_least(tokens=used)
+            paid.cost_at_least(tokens=_estimated(response, used))
             raise
     # A suspended response belongs to a background job at the provider. Such a job reports its usage only
     # in its last response, so the earlier responses are not charged the full reservation.
     if response["usage"]["output_tokens"] or response.get("state") == "suspended":
         paid.count(lambda: {"tokens": used})
     else:
-        paid.cost_at_least(tokens=used)
-        paid.lacks_usage(_REMEDY)
+        paid.cost_at_least(tokens=_estimated(response, used))
     return result
+
+
+def _estimated(response: dict[str, Any], used: int) -> int:
+    """Return the tokens of a request, with an estimate for whatever its response does not report."""
+    if response["usage"]["output_tokens"]:
+        return used
+    texts = [*response["parts"]]
+    if not response["usage"]["input_tokens"]:
+        params = _params.get()
+        messages = getattr(params, "request_context", params).messages  # A compaction has that wrapper.
+        texts += [vars(part) for message in messages for part in message.parts]
+        texts += [getattr(message, "instructions", None) for message in messages[-1:]]
+    return used + estimated_tokens(texts)
 
 
 def _tokens_billed_before(error: BaseException) -> int:
