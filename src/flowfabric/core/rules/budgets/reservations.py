@@ -200,8 +200,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         budget = budget_of(work, spender, args.budget_id)
     reservation = _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id)
     if args.is_partial:
-        if reservation is not None and not reservation.has_lapsed:
-            _settle_part(work, budget, args, reservation)
+        _settle_part(work, budget, args, reservation)
         return UsageSettled(has_window=bool(budget.per_ms))
     if reservation is None:
         return UsageSettled()
@@ -264,8 +263,12 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     return Settled(action="lapsed")
 
 
-def _settle_part(work: Work, budget: Budget, args: SettleUsageArgs, reservation: UsageReservation) -> None:
+def _settle_part(
+    work: Work, budget: Budget, args: SettleUsageArgs, reservation: UsageReservation | None
+) -> None:
     """Turn a part of an open reservation into settled usage, which can expire. The total is the same."""
+    if reservation is None or reservation.has_lapsed:
+        return
     part = dict((Counter(args.spent) - Counter(reservation.settled)) & Counter(reservation.amounts))
     if not part:
         return
