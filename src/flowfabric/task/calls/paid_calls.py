@@ -258,14 +258,14 @@ class PaidCall(ReserveBlock):
     def _include_in(self, block: ReserveBlock, name: str, amount: int) -> int:
         """Add a cost to an enclosing block's, and return the part that the block will charge.
 
-        Requests that are lent to another call stay with it. Otherwise this call would give back its own
-        room, and a request that was sent would be missing from the window until that call ends.
+        Requests that are lent to another call stay with it, also in a re-run. Otherwise this call would give
+        back its own room, and a request that was sent would be missing from the window until that call ends.
         """
-        room, covered = block._room(name), block._include(name, amount)
-        if name != REQUESTS:
-            return covered
-        loan = sum(part for lender, lent, part in self._loans if lender is block and lent == name)
-        return min(amount, loan + max(room - block._lent[name], 0))
+        if name == REQUESTS:
+            loan = sum(part for lender, lent, part in self._loans if lender is block and lent == name)
+            if (to_others := block._lent[name] - loan) > 0:
+                amount = min(amount, max(block._room(name) - to_others, 0))
+        return block._include(name, amount)
 
     async def _charge(self, cost: Amounts) -> None:
         self._credits = self._spread(cost if self.reservation_id else {}, self._include_in)
