@@ -66,12 +66,13 @@ async def run_agent[T](
 
     Args:
         task: the handler's task. ``task.with_options(retries=3)`` retries each model request and tool call,
-            unless the error is permanent. A sync handler calls ``asyncio.run(run_agent(...))``.
+            unless the error is permanent. A 429 that holds a budget uses no retry for an hour. A sync handler
+            calls ``asyncio.run(run_agent(...))``.
         agent: an agent with the ``FlowFabricDurability`` capability.
         prompt: the user prompt.
         reserve_tokens: how many ``tokens`` to reserve in the run's budgets and limits before each model
             request. The response's usage counts with or without it. The reserved amount counts instead if the
-            request is interrupted or the response reports no usage.
+            request is interrupted. If the response reports no usage, an estimate counts if it is more.
         approval: options for ``Task.approve_call``, such as ``of``, ``timeout`` and ``editable``.
         options: keyword arguments for ``Agent.run``.
 
