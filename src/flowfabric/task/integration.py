@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.roundtrip import is_equal
 from flowfabric.contracts.journal import FORMAT_4
-from flowfabric.core.journal.roles import Role
+from flowfabric.core.journal.roles import PAUSE_NAME, Role
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.dependencies import Dependency
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
@@ -33,6 +33,7 @@ from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
 
 __all__ = [
     "FRAME_CHARS_MAX",
+    "PAUSE_NAME",
     "REQUESTS",
     "Integration",
     "LibraryStep",

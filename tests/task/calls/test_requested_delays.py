@@ -84,3 +84,30 @@ def test_a_delay_that_is_assigned_later_counts_unless_it_is_not_a_time():
         assert hint_ms(with_after(Retry(), after), NOW_MS) == 60_000
         assert hint_ms(with_after(Retry(after=after), str(after)), NOW_MS) == 60_000
         assert hint_ms(with_after(Retry(after=after), math.nan), NOW_MS) == 60_000
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+async def test_an_error_whose_response_was_not_stored_is_not_read_for_a_retry(ff, sim, retries):
+    sent = []
+
+    def send():
+        sent.append(error := ConnectionError("refused"))
+        error.response = (line for line in ())
+        raise error
+
+    async def send_and_wait(task):
+        try:
+            await task.step(send)
+        except ConnectionError:
+            await task.sleep(100)
+            raise
+
+    @ff.handler(retries=retries)
+    async def work(task: Task):
+        await task.with_options(retries=retries).step(send_and_wait, task)
+
+    run = await ff.submit(work)
+    for _ in range(10):
+        await sim.advance(60)
+        await sim.crash()
+    assert (await run.state(), len(sent)) == ("failed", (retries + 1) ** 2)

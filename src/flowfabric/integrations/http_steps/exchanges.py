@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from flowfabric.codec import Unencodable
 from flowfabric.core.journal.contract import Rule
-from flowfabric.core.journal.roles import PAUSE_NAME
 from flowfabric.integrations.http_steps.credentials import (
     ROUTING_COOKIES,
     Credentials,
@@ -55,7 +54,7 @@ from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer, unsent_errors
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_in_thread
-from flowfabric.task.integration import Integration, PaidCall, UnrecordedAnswer, Variant
+from flowfabric.task.integration import PAUSE_NAME, Integration, PaidCall, UnrecordedAnswer, Variant
 from flowfabric.task.task import Task
 from flowfabric.util.retry_after import RETRY_LATER, SHOULD_RETRY, is_permanent, requested_pause_ms
 from flowfabric.util.user_warnings import warn

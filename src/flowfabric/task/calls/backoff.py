@@ -7,6 +7,7 @@ from typing import Final
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.handlers.exceptions import Retry, is_marked_final
 from flowfabric.task.journal.failures import leaves
+from flowfabric.task.stored_errors.placeholders import inspecting
 from flowfabric.util.retry_after import is_permanent, requested_pause_ms
 
 HINT_MS_MAX: Final = 30 * 24 * 3_600_000
@@ -41,7 +42,8 @@ def hint_ms(error: BaseException, now: int) -> int | None:
     """Return the retry delay that an error or its direct cause requests, or None if there is none."""
     if retry := timed_retry(error):
         return wait_ms_of(retry, now)
-    pauses = (requested_pause_ms(source, now) for source in (error, error.__cause__))
+    with inspecting():
+        pauses = [requested_pause_ms(source, now) for source in (error, error.__cause__)]
     return next((bounded(pause_ms) for pause_ms in pauses if pause_ms is not None), None)
 
 
@@ -51,7 +53,8 @@ def is_permanent_error(error: BaseException) -> bool:
         return True
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_permanent_error, error.exceptions))
-    return not isinstance(error, Retry) and (is_permanent(error) or is_permanent(error.__cause__))
+    with inspecting():
+        return not isinstance(error, Retry) and (is_permanent(error) or is_permanent(error.__cause__))
 
 
 def spaced_ms(pause_ms: float | None, refusals: int) -> int:
