@@ -127,6 +127,8 @@ class RoomPromise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     until: int
     is_waiting: bool = False
     """Whether the execution has yet to be woken, because the amounts did not fit."""
+    yields_at: int | None = None
+    """If the call needs room in a faster budget too, the time from which all others may use this room."""
 
 
 class Pacing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -200,6 +202,8 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The reservations inside that block that wait for the budget. With any, this one is stalled."""
     settled: dict[str, int] = {}
     """The amounts that partial settlements have taken out of ``amounts``."""
+    promise: RoomPromise | None = None
+    """The promise that the execution gets back if it releases the reservation to wait for another budget."""
 
     @property
     def is_lasting(self) -> bool:
