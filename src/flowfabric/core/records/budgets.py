@@ -127,6 +127,21 @@ class RoomPromise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     until: int
     is_waiting: bool = False
     """Whether the execution has yet to be woken, because the amounts did not fit."""
+    yields_at: int | None = None
+    """If the call needs room in a faster budget too, the time from which all others may use this room."""
+
+
+class Pacing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The spacing of a budget's calls after a hold. Gaps can be shorter than a millisecond."""
+
+    until: int
+    """The time at which the budget will have been idle for a window, unless executions wait for it."""
+    turns_us: dict[str, int] = {}
+    """For each dimension, the time of the next turn."""
+    grants_us: dict[str, int] = {}
+    """For each dimension, the earliest time of the next grant."""
+    costs: dict[str, tuple[int, int]] = {}
+    """For each dimension, the amounts that recent calls have spent and have reserved."""
 
 
 class BudgetUsage(Record):
@@ -155,6 +170,8 @@ class BudgetUsage(Record):
     """The room that is kept for executions, in the order of their turns. It is no part of ``usage``."""
     has_waiters: bool = False
     """Whether the latest attempt to wake executions left some waiting."""
+    pacing: Pacing | None = None
+    """Set by a hold, and removed by the first reservation after it has ended."""
 
     @property
     def identity(self) -> str:
@@ -183,6 +200,10 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The id of the handler's ``reserve`` block, which is the same in every re-run."""
     waiter_ids: tuple[str, ...] = ()
     """The reservations inside that block that wait for the budget. With any, this one is stalled."""
+    settled: dict[str, int] = {}
+    """The amounts that partial settlements have taken out of ``amounts``."""
+    promise: RoomPromise | None = None
+    """The promise that the execution gets back if it releases the reservation to wait for another budget."""
 
     @property
     def is_lasting(self) -> bool:

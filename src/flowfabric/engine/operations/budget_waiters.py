@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit
 from flowfabric.contracts.tenants import tenant_of
 from flowfabric.core.commands import (
@@ -19,11 +20,14 @@ from flowfabric.core.commands import (
     RoomWanted,
     SettleBudgetHeadroomArgs,
     Settled,
+    UnblockWaiterArgs,
 )
 from flowfabric.core.indexes import ATTACHED, WAITING, WANTED, budget_turn_row, index_scope
 from flowfabric.core.records import Budget, BudgetUsage, Execution, key_for
+from flowfabric.core.rules.budgets.manage import without_lowering
 from flowfabric.core.rules.budgets.promises import lacking_dimensions
 from flowfabric.engine.claims.tenants import Turn, in_turns, load_readable, verified
+from flowfabric.engine.operations.budget_obstacles import Obstacles
 from flowfabric.engine.operations.lists import Row, load_one, members
 from flowfabric.engine.operations.parked_waiters import ParkedWaiters
 from flowfabric.engine.operations.registry import unwrap
@@ -32,6 +36,8 @@ from flowfabric.engine.outages import is_locked
 lazy from flowfabric.engine.context import OutboxContext
 
 PAGE: Final = 100
+PACED_PAGE: Final = 3
+"""The size of the first page in a paced budget, which usually wakes one execution at a time."""
 _DONE: Final = Settled(action="done")
 
 
@@ -49,12 +55,13 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
     if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
         return False
     budget_id, cancelled, woken, has_waiters = budget.budget_id, [], [], False
+    now = await store.now()
     if budget.cancelling_at is not None:
         rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
         commands = [CancelForBudgetArgs(execution_id=member, budget_id=budget_id) for member in members(rows)]
         cancelled = await engine.execute_unrestricted(commands, actor=ACTOR)
     if budget.waking_at is not None and (usage := await load_one(store, BudgetUsage, identity)):
-        waker = _Waker(engine, budget, usage)
+        waker = _Waker(engine, budget, usage, now)
         await waker.wake_page()
         woken, has_waiters = waker.results, await waker.has_waiters()
     settling = SettleBudgetHeadroomArgs(
@@ -63,6 +70,7 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
         woken=budget.waking_at is not None and len(woken) < PAGE and not any_failed(woken),
         cancelled=budget.cancelling_at is not None and len(cancelled) < PAGE and not any_failed(cancelled),
         has_waiters=has_waiters,
+        checked_at=now,
     )
     is_settled = (settling.woken or settling.cancelled) and await execute_one(engine, settling) == _DONE
     if refusal := next(filter(is_locked, cancelled + woken), None):
@@ -73,10 +81,12 @@ async def release_for_budget(engine: OutboxContext, identity: str) -> bool:
 class _Waker:
     """One attempt to wake a page of a budget's waiting executions."""
 
-    def __init__(self, engine: OutboxContext, budget: Budget, usage: BudgetUsage) -> None:
-        self._engine, self._budget, self._usage = engine, budget, usage
+    def __init__(self, engine: OutboxContext, budget: Budget, usage: BudgetUsage, now: int) -> None:
+        self._engine, self._budget, self._usage, self._now = engine, budget, usage, now
+        self._page = PAGE if usage.pacing is None else PACED_PAGE
         self._offered: set[str] = set()
         self._parked = ParkedWaiters(engine.store, budget.budget_id)
+        self._obstacles = Obstacles(engine.store, budget, now)
         self._is_full = False
         self.results: list[Any] = []
         """The result or error of each wake-up."""
@@ -92,7 +102,8 @@ class _Waker:
         else:
             is_open_to_all = bool(await self._fitting_rows(1)) and await self._serve_turns([], PAGE)
         while is_open_to_all and len(self.results) < PAGE:
-            is_open_to_all = await self._serve_turns([], PAGE - len(self.results))
+            count = min(self._page + 2 * len(self._offered), PAGE - len(self.results))
+            is_open_to_all = await self._serve_turns([], count)
         # These rows reach past the executions that were passed over, and those to which 0.2.0 gave no turn.
         while not self._is_full and len(self.results) < PAGE:
             ids = [one for one in members(await self._fitting_rows(PAGE)) if one not in self._offered]
@@ -114,12 +125,13 @@ class _Waker:
         ids = [promise.execution_id for promise in usage.promises if promise.is_waiting]
         loaded = await self._load(ids)
         first = {one: calls[0] for one in ids if one in loaded and (calls := self._calls(loaded[one]))}
-        absent, now = tuple(one for one in ids if one not in first), await engine.store.now()
+        absent = tuple(one for one in ids if one not in first)
         executions = [loaded[one] for one in first]
-        if any(lacking_dimensions(budget, usage, wanted, now) for wanted in first.values()):
-            await self._offer(executions, absent)
+        if any(lacking_dimensions(budget, usage, wanted, self._now) for wanted in first.values()):
+            for execution_id in await self._offer(executions, absent):
+                engine.rounds.serve(self._turn_of(loaded[execution_id]))
             return not self._is_full
-        count = PAGE
+        count = self._page
         for execution in executions:
             engine.rounds.serve(self._turn_of(execution))
             # Read about as many as fit, and the one after them, which gets the next promise.
@@ -129,7 +141,7 @@ class _Waker:
         return await self._serve_turns(executions, count, absent)
 
     async def _serve_turns(self, first: list[Execution], count: int, absent: tuple[str, ...] = ()) -> bool:
-        """Offer room to ``first`` and to the next executions in turn, and return whether all were woken."""
+        """Offer room to ``first`` and to the next executions in turn, and return whether to go on."""
         engine = self._engine
         turns = in_turns(await engine.rounds.read(engine, self._budget.budget_id, count))[:count]
         waiting = [execution for _, execution in await verified(engine, turns)] if turns else []
@@ -139,6 +151,10 @@ class _Waker:
         )
         for execution_id in chosen:
             engine.rounds.serve(self._turn_of(fresh[execution_id]))
+        if self._budget.per_ms and len(self._offered) - len(self.results) < PAGE:
+            return (
+                bool(fresh) and not self._is_full
+            )  # The next read reaches past those that were passed over.
         return bool(chosen) and len(chosen) == len(fresh) and not self._is_full
 
     async def _offer(
@@ -160,6 +176,9 @@ class _Waker:
             calls = self._calls(execution)
             if calls and await self._parked.includes(execution):
                 calls = [replace(calls[0], is_parked=True)]
+            elif calls and calls[0].amounts:
+                obstacle = await self._obstacles.find(execution, self._waits(execution)[0])
+                calls[0] = replace(calls[0], obstacle=obstacle)
             if number < ahead or not by_call:
                 first += calls[:1]
                 calls = calls[1:] if by_call else []
@@ -174,8 +193,12 @@ class _Waker:
         offered: RoomOffered = unwrap(await execute_one(self._engine, offer))
         self._offered.update(wanted.execution_id for wanted in waiters)
         self._is_full = offered.is_full
-        rows = [(0, execution_id) for execution_id in offered.execution_ids]
-        self.results += await unblock_waiters(self._engine, rows, self._budget.budget_id)
+        # They are claimed in this order too. Without `per`, those that start first may use up all the room.
+        commands = [
+            UnblockWaiterArgs(execution_id=execution_id, waits_for=self._budget.budget_id, place=place)
+            for place, execution_id in enumerate(dict.fromkeys(offered.execution_ids), len(self.results))
+        ]
+        self.results += await self._engine.execute_unrestricted(commands, actor=ACTOR)
         return offered.execution_ids
 
     async def _load(self, ids: list[str]) -> dict[str, Execution]:
@@ -191,16 +214,19 @@ class _Waker:
         if any(blocker.waits_for == budget_id for blocker in execution.blockers):
             return [RoomWanted(execution_id=own_id, amounts={})]
         calls: list[RoomWanted] = []
-        for wait in sorted(execution.awaited_headroom, key=lambda wait: not wait.is_nested):
-            if wait.budget_id == budget_id:
-                wanted = RoomWanted(
-                    execution_id=own_id,
-                    amounts=wait.amounts,
-                    is_nested=wait.is_nested,
-                    follows_others=wait.follows_others,
-                )
-                calls += [wanted] * min(max(wait.calls, 1), PAGE - len(calls))
+        for wait in self._waits(execution):
+            wanted = RoomWanted(
+                execution_id=own_id,
+                amounts=wait.amounts,
+                is_nested=wait.is_nested,
+                is_cleanup=execution.is_undoing,
+            )
+            calls += [wanted] * min(max(wait.calls, 1), PAGE - len(calls))
         return calls
+
+    def _waits(self, execution: Execution) -> list[HeadroomWait]:
+        waits = (wait for wait in execution.awaited_headroom if wait.budget_id == self._budget.budget_id)
+        return sorted(waits, key=lambda wait: not wait.is_nested)
 
     def _turn_of(self, execution: Execution) -> Turn:
         _, scope, order, member = budget_turn_row(execution, self._budget.budget_id)
@@ -226,12 +252,13 @@ class _Waker:
     async def _refused_rows(self) -> list[Row]:
         """Return a page of the executions whose reservation can only be refused, or cancels them."""
         budget, usage, read, rows = self._budget, self._usage, self._engine.store.read_index, list[Row]()
+        limits = without_lowering(budget).hard_limits
         for dimension, scope, room in self._rooms():
             if budget.on_hard_limit is OnHardLimit.CANCEL and room is not None:
                 unspent = room + usage.reserved.get(dimension, 0) - usage.stalled.get(dimension, 0)
                 rows += await read(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)
-            elif budget.closed_at is None and budget.on_hard_limit is OnHardLimit.DENY:
+            elif budget.closed_at is None and budget.on_hard_limit is OnHardLimit.DENY and not budget.per_ms:
                 rows += await read(WANTED, scope, limit=PAGE)
-            elif budget.closed_at is None and room is not None:
-                rows += await read(WANTED, scope, after=(budget.hard_limits[dimension] + 1, ""), limit=PAGE)
+            elif budget.closed_at is None and room is not None and (limit := limits[dimension]):
+                rows += await read(WANTED, scope, after=(limit + 1, ""), limit=PAGE)
         return rows

@@ -1,7 +1,8 @@
 """The meter for paid calls that an integration makes on a handler's behalf, such as model requests.
 
 - A call is a ``task.reserve`` block inside a step, so it counts each time that it is really made.
-- Known usage counts, and otherwise the reservation does. If neither exists, a warning says so.
+- Known usage counts, and otherwise the larger of an estimate and the reservation. If nothing counts, a
+  warning says so.
 - A request that was sent counts in ``requests``, whatever its answer. Unless the caller names that dimension,
   it counts only in the budgets and limits that have it.
 - Counting never fails the step, since that would lose the answer and pay for it again.
@@ -12,16 +13,18 @@
 
 import hashlib
 import logging
+import math
 from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
 from typing import Final, Self
 
 from flowfabric import errors
 from flowfabric.codec import Unencodable
-from flowfabric.contracts.budgets import GetBudgetStatusArgs, HoldBudgetArgs
+from flowfabric.contracts.budgets import HoldBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
-from flowfabric.contracts.spending import OverLimit
 from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.reruns.branches import current_tries
+from flowfabric.task.calls.backoff import BRIEF_PAUSE_MS, bounded
 from flowfabric.task.calls.reservations import REQUESTS, Amounts, ReserveBlock, largest
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import PaidFor
@@ -29,7 +32,6 @@ from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.blocks import transparent_context
-from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -75,8 +77,8 @@ class PaidCall(ReserveBlock):
         ]
         named = {account for block in self._around for account in block._accounts if account is not None}
         self._accounts = [*sorted(named.union(self._runtime.budget_ids)), None]
-        await self._borrow()
         try:
+            await self._borrow()
             await self.enter()
         except BaseException:
             self._return_loans()
@@ -113,23 +115,37 @@ class PaidCall(ReserveBlock):
         """State how many requests the call has sent. Each counts the amount that was reserved for one."""
         self.settle({REQUESTS: requests * self._amounts[REQUESTS]})
 
-    async def hold_budgets(self, retry_after: str) -> None:
-        """Hold the call's budgets that have ``per``, given a 429's ``Retry-After``. This never fails."""
-        engine, namespace = self._runtime.leased.engine, self._runtime.leased.namespace
+    async def hold_budgets(self, pause_ms: float | None, *, is_permanent: bool) -> bool:
+        """Hold the call's budgets that have ``per`` after a 429, and return whether any is held.
+
+        Without a requested pause the hold is brief, and there is none for a permanent error or for a call
+        that reserves nothing. This never fails.
+        """
+        if not pause_ms and (is_permanent or not any(self._amounts.values())):
+            return False
+        leased, has_held = self._runtime.leased, False
         # Each hold is sent once: after an outage it would be out of date, and the next 429 repeats it.
         for budget_id in filter(None, self._accounts):
+            hold = HoldBudgetArgs(
+                budget_id=budget_id,
+                duration_ms=math.ceil(min(pause_ms or BRIEF_PAUSE_MS, BUDGET_HOLD_MS_MAX)),
+                reason="the provider responded with status 429",
+                execution_id=self._runtime.execution_id,
+                is_requested=bool(pause_ms),
+            )
             try:
-                if not (delay_ms := retry_after_ms(retry_after, await engine.now())):
-                    return
-                hold = HoldBudgetArgs(
-                    budget_id=budget_id,
-                    duration_ms=round(min(delay_ms, BUDGET_HOLD_MS_MAX)),
-                    reason="the provider responded with status 429",
-                    execution_id=self._runtime.execution_id,
-                )
-                await engine.execute(hold, namespace=namespace)
+                has_held |= bool((await leased.engine.execute(hold, namespace=leased.namespace)).held_until)
             except Exception as error:  # noqa: BLE001 - the response must not be lost
                 log.warning("A budget of %s could not be held: %s", self._name, summary(error))
+        return has_held
+
+    def try_again_after(self, pause_ms: float | None) -> None:
+        """State that the call's step fails with a 429 that has held a budget, and so uses no retry."""
+        current_tries()[-1].pause_ms = bounded(pause_ms or 0) or BRIEF_PAUSE_MS
+
+    async def now(self) -> int:
+        """Read the store's clock, in milliseconds."""
+        return await self._journal.now()
 
     def cost_at_least(self, **amounts: int) -> None:
         """State a lower bound of the cost, which counts if it exceeds the reservation."""
@@ -196,31 +212,12 @@ class PaidCall(ReserveBlock):
 
     async def _borrow(self) -> None:
         """Cover this call with the unused amounts of the enclosing blocks' reservations."""
-        for block in self._around:
-            if await _must_reserve_again(block):
-                await self._reserve_again(block)
         self._loans = self._credits = self._spread(self._amounts, ReserveBlock._lend)
-
-    async def _reserve_again(self, block: ReserveBlock) -> None:
-        """Charge the requests of an enclosing block, and give it a new reservation for the next try.
-
-        Otherwise the try would wait for a further request while the block holds the refused one, which
-        cannot expire. Once all of a budget's calls were refused, they would wait for each other.
-        """
-        async with self._journal.unjournalled("reserve"):
-            await self._runtime.begin()
-            async with block._lock:
-                if not _has_used_only_requests(block):
-                    return
-                step, block._inner = next(reversed(block._begun)), {}
-                await block._record(counted=block._counted)
-                await block._charge(block._uncounted({REQUESTS: block._amounts[REQUESTS]}))
-                block.reservation_id = ""
-        if isinstance(block, PaidCall):
-            block._return_loans()
-            await block._borrow()
-        async with self._journal.unjournalled("reserve"):
-            await block.cover(step)
+        for block in self._around:
+            requests = block._amounts.get(REQUESTS, 0)
+            lacks_room = any(self._share(one, self._amounts)[REQUESTS] for one in block._accounts if one)
+            if lacks_room and requests > block._spent_requests[block.reservation_id]:
+                await block.spend_requests(requests)
 
     def _spread(
         self, amounts: Amounts, take: Callable[[ReserveBlock, str, int], int]
@@ -251,10 +248,6 @@ class PaidCall(ReserveBlock):
         requests = self._uncovered(account, amounts).get(REQUESTS)
         return {REQUESTS: requests} if requests and account is None and not self._names_requests else {}
 
-    def _overdraws(self, refused: OverLimit) -> bool:
-        # Waiting could be a deadlock. The block around has reserved too few requests, and exceeds the limit.
-        return bool(refused.held) and refused.dimension == REQUESTS
-
     def _uncovered(self, account: str | None, amounts: Amounts) -> Amounts:
         share = dict(amounts)
         for block, name, amount in self._credits:
@@ -262,8 +255,20 @@ class PaidCall(ReserveBlock):
                 share[name] = max(share[name] - amount, 0)
         return share
 
+    def _include_in(self, block: ReserveBlock, name: str, amount: int) -> int:
+        """Add a cost to an enclosing block's, and return the part that the block will charge.
+
+        Requests that are lent to another call stay with it, also in a re-run. Otherwise this call would give
+        back its own room, and a request that was sent would be missing from the window until that call ends.
+        """
+        if name == REQUESTS:
+            loan = sum(part for lender, lent, part in self._loans if lender is block and lent == name)
+            if (to_others := block._lent[name] - loan) > 0:
+                amount = min(amount, max(block._room(name) - to_others, 0))
+        return block._include(name, amount)
+
     async def _charge(self, cost: Amounts) -> None:
-        self._credits = self._spread(cost if self.reservation_id else {}, ReserveBlock._include)
+        self._credits = self._spread(cost if self.reservation_id else {}, self._include_in)
         for block in {block: None for block, _, _ in self._credits}:
             if isinstance(block, PaidCall):
                 block._names_requests |= self._names_requests
@@ -293,33 +298,6 @@ def has_counted(runtime: Runtime, answer_id: str) -> bool:
 
 def _without_requests(amounts: Amounts) -> Amounts:
     return {name: amount for name, amount in amounts.items() if name != REQUESTS}
-
-
-def _has_used_only_requests(block: ReserveBlock) -> bool:
-    """Return whether the paid calls in a block have used up its requests, and have cost nothing else."""
-    # What a paid call has spent is only its reservation until it ends.
-    has_own_cost = block._spent and (block._has_results or not isinstance(block, PaidCall))
-    return bool(
-        0 < block._amounts.get(REQUESTS, 0) <= block._inner.get(REQUESTS, 0)
-        and block.is_open
-        and block.reservation_id
-        and block._begun
-        and not (has_own_cost or +block._lent or any(_without_requests(block._inner).values()))
-    )
-
-
-async def _must_reserve_again(block: ReserveBlock) -> bool:
-    """Return whether a block holds only used requests in a budget that limits them."""
-    if not _has_used_only_requests(block) or block._runtime.claim.rollback is not None:
-        return False
-    for budget_id in filter(None, block._accounts):
-        try:
-            status = await block._runtime.leased.execute(GetBudgetStatusArgs(budget_id=budget_id))
-        except errors.BudgetNotFound:
-            return True  # The limits of another namespace's budget cannot be read.
-        if status.hard_limits.get(REQUESTS):
-            return True
-    return False
 
 
 def _counted(runtime: Runtime, answer_id: str) -> tuple[JournalKey, list[Amounts]]:

@@ -4,6 +4,7 @@
   leaves no record and does not count towards the retry limit.
 - A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
   outer step. So is its deadline.
+- A try whose 429 has held a budget uses no retry, for an hour after the first such try.
 - A try of a step with ``undo=`` runs in an asyncio task of its own, which the handler cannot cancel.
 
 A step's ``StopIteration`` reaches the handler as a ``RuntimeError``, as from any coroutine. A step with a
@@ -38,13 +39,13 @@ from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescap
 from flowfabric.core.policies import TRANSIENT, retry_delay_ms
 from flowfabric.frameworks.flask_contexts import FLASK, step_in_app_context
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
-from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
+from flowfabric.handlers.exceptions import Fatal, Retry
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, BranchCoroutine, Try, active_branch, current_tries, step_path
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
-from flowfabric.task.calls.backoff import hint_ms
+from flowfabric.task.calls.backoff import FREE_MS, fits_pause, hint_ms, is_permanent_error, spaced_ms
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
 from flowfabric.task.calls.session_writes import FLASK_SQLALCHEMY, TryOnce, refusing_unsaved
@@ -63,6 +64,7 @@ from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+lazy from flowfabric.task.calls.further_tries import reserve_try, try_in_rooms
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -95,6 +97,9 @@ class Tries:
     _latest: JournalEntry | None = None
     """The entry of the latest failed try."""
     _deadline_at: int | None = None
+    _free = 0
+    _refused_since: int | None = None
+    """See ``FailedTry``."""
     _is_past_deadline = _has_timed_out = _is_resumed = False
 
     def __init__(
@@ -126,6 +131,7 @@ class Tries:
             self._latest, self._next_at = entry, entry.wake_at
             if entry.failed_try.series == self._series:
                 self._failed = entry.failed_try.number
+                self._free, self._refused_since = entry.failed_try.free, entry.failed_try.refused_since
         self._try = Try(journal_key, index)
         self._began = 0.0
 
@@ -146,10 +152,7 @@ class Tries:
             else plain
         )
         while True:
-            if self._next_at is not None:
-                await self._until_next_try(self._next_at)
-            if self._options.deadline_ms is not None:
-                await self._check_deadline(self._options.deadline_ms, function)
+            this_try = await self._next_try(try_once, function)
             if shielded is not None:
                 self._try.shielded_task = self._call.task
                 await journal.leased.shield(self._try, journal.run)
@@ -157,7 +160,7 @@ class Tries:
                 shielded.begin_try(self._journal_key)
             gate = Gate(journal.run, self._call.task)
             try:
-                one_try = try_once(function, gate)
+                one_try = this_try(function, gate)
                 value = await (self._outlast_caller(one_try, gate) if has_undo else one_try)
                 self._try.has_ended = True
                 journal.leased.note_try(self._call.branch.path)
@@ -200,11 +203,22 @@ class Tries:
             log.exception("%s has failed after the run was cancelled or had expired", self.describe())
             raise
 
-    async def _until_next_try(self, next_at: int) -> None:
-        if (latest := self._latest) and latest.failed_try and not latest.failed_try.is_last:
-            self._journal.retried[self._journal_key] = latest.name, latest.ordinal
-        await self._runtime.sleep_until(next_at)
-        await self._runtime.begin()
+    async def _next_try(self, try_once: TryOnce, function: functools.partial[Any]) -> TryOnce:
+        """Wait until the next try is due and has room, and return the function that makes it."""
+        if self._next_at is not None:
+            if (latest := self._latest) and latest.failed_try and not latest.failed_try.is_last:
+                self._journal.retried[self._journal_key] = latest.name, latest.ordinal
+            await self._runtime.sleep_until(self._next_at)
+            await self._runtime.begin()
+        if (deadline_ms := self._options.deadline_ms) is not None:
+            await self._check_deadline(deadline_ms, function)
+        if not (enclosing_reservations.get() and self._call.is_step):
+            return try_once
+        if not (rooms := await reserve_try(self._runtime, self._call.key, is_further=self._failed > 0)):
+            return try_once
+        if deadline_ms is not None:
+            await self._check_deadline(deadline_ms, function)
+        return functools.partial(try_in_rooms, rooms, try_once)
 
     async def _outlast_caller(self, one_try: Coroutine[Any, Any, Any], gate: Gate) -> Any:
         """Run a try in an asyncio task of its own, and keep the caller's cancellation from it.
@@ -479,21 +493,24 @@ class Tries:
     async def _retry_after(self, error: Exception) -> bool:
         """Record a failed try, and return whether the step is tried again."""
         journal, options = self._journal, self._options
-        if options.retries or options.timeout_ms or options.deadline_ms:
+        free_wait_ms = await self._free_wait_ms(error) if self._try.pause_ms else None
+        if options.retries or options.timeout_ms or options.deadline_ms or free_wait_ms:
             self._try.stop()
-        if not options.retries:
+        if not (options.retries or free_wait_ms):
             # Without a stored role, a start time would make the failure's entry pass for a step.
             if journal.claim.journal_format >= FORMAT_4:
                 self._call.ran = self._began, time.monotonic()
             return False
-        is_last = self._failed >= options.retries or not self._is_retried(error)
-        now = await journal.now()
-        requested_ms = None if is_last else hint_ms(error, now)
+        used, now = self._failed - self._free, await journal.now()
+        is_last = not free_wait_ms and (used >= options.retries or not self._is_retried(error))
+        requested_ms = None if is_last else free_wait_ms or hint_ms(error, now)
         wait_ms = requested_ms or 0
         if requested_ms is None and not is_last:
             # The random number only adds jitter, so it need not be cryptographically secure.
-            wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311
+            wait_ms = retry_delay_ms(options.backoff, used, random.random())  # noqa: S311
         self._failed += 1
+        if free_wait_ms:
+            self._free, self._refused_since = self._free + 1, self._refused_since or now
         failed_try = FailedTry(
             step=self._journal_key[0],
             number=self._failed,
@@ -501,6 +518,8 @@ class Tries:
             error=summary(error),
             is_last=is_last,
             is_hinted=requested_ms is not None,
+            free=self._free,
+            refused_since=self._refused_since,
         )
         self._next_at = min(now + wait_ms, self._deadline_at or SAFE_INTEGER_MAX)
         await self._record(failed_try, error, self._next_at)
@@ -510,13 +529,20 @@ class Tries:
         self._try = Try(self._journal_key, self._try.index + 1)
         return not is_last
 
+    async def _free_wait_ms(self, error: Exception) -> int | None:
+        """Return the wait after a try whose 429 has held a budget, or None if it counts like any failure."""
+        now, wait_ms = await self._journal.now(), spaced_ms(self._try.pause_ms, self._free)
+        is_early = now - (self._refused_since or now) < FREE_MS
+        fits = fits_pause(wait_ms, now, self._journal.claim.waits_end_at)
+        return wait_ms if is_early and fits and self._is_retried(error) else None
+
     def _is_retried(self, error: Exception) -> bool:
         options, category = self._options, TIMEOUT if self._has_timed_out else UNSTATED
         is_final = is_out_of_budget(error) or any(isinstance(leaf, NEVER_RETRIED) for leaf in leaves(error))
         if is_final or self._is_past_deadline or is_listed(error, options.give_up_on, category):
             return False
         if not options.retry_on:
-            return not is_marked_final(error)
+            return not is_permanent_error(error)
         if is_listed(error, options.retry_on, category):
             return True
         is_asked = any(isinstance(leaf, Retry) and leaf.category == TRANSIENT for leaf in leaves(error))
