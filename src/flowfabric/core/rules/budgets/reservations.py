@@ -194,14 +194,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         InvalidInput: a total exceeds 2**53-1, or there are too many dimensions.
     """
     if args.budget_id is None:
-        cost = work.read(ExecutionCost, args.execution_id)
-        reservation = _find_reservation(cost, args.reservation_id)
-        if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
-            spent = with_limited(work, args.execution_id, args.spent, args.if_limited)
-            deltas = added(spent, negated(reservation.amounts))
-            costs = cost_chain(work, args.execution_id, deltas)
-            add_cost(work, costs, deltas, reservation.step)
-            _remove_reservation(costs[0], reservation)
+        _settle_own_cost(work, args)
         return UsageSettled()
 
     budget = find_budget(work, args.budget_id)
@@ -276,6 +269,17 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
         date_settled_usage(work, budget, usage)
         _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
+
+
+def _settle_own_cost(work: Work, args: SettleUsageArgs) -> None:
+    cost = work.read(ExecutionCost, args.execution_id)
+    reservation = _find_reservation(cost, args.reservation_id)
+    if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
+        spent = with_limited(work, args.execution_id, args.spent, args.if_limited)
+        deltas = added(spent, negated(reservation.amounts))
+        costs = cost_chain(work, args.execution_id, deltas)
+        add_cost(work, costs, deltas, reservation.step)
+        _remove_reservation(costs[0], reservation)
 
 
 def _settle_part(
