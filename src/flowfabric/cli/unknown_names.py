@@ -34,7 +34,9 @@ def warn_of_unknown(names: Iterable[str], known: Collection[str], problem: str) 
 def dimensions_of(budget: BudgetStatus | BudgetSummary) -> set[str]:
     """Return the dimensions that a budget has counted or declares. An override may itself be mistyped."""
     undeclared = {one.setting for one in budget.overrides if one.declared is None}
-    declared = {name for name in budget.hard_limits if f"hard.{name}" not in undeclared}
+    overridden = (one.setting.partition(".")[2] for one in budget.overrides)
+    named = {*budget.hard_limits, *budget.soft_limits, *overridden}
+    declared = {name for name in named if f"hard.{name}" not in undeclared}
     return declared | {name for name, amount in budget.usage.items() if amount}
 
 

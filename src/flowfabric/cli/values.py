@@ -167,6 +167,12 @@ def amount(text: str) -> tuple[str, int]:
     return name, whole(number)
 
 
+def budget_limit(text: str) -> tuple[str, int | None]:
+    """Parse ``name=number`` or ``name=none`` into a budget dimension and its limit."""
+    name, _, number = text.partition("=")
+    return (name, None) if name and number.lower() == "none" else amount(text)
+
+
 class TaskId(str):
     """A bare UUID in the place of a run's id. It is looked up as a Celery task's before the command runs."""
 

@@ -4,7 +4,9 @@ from collections.abc import Mapping
 from datetime import timedelta
 from enum import StrEnum
 from types import EllipsisType
-from typing import TypeAlias, cast
+from typing import Any, TypeAlias, cast
+
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Sender, send
@@ -36,12 +38,14 @@ from flowfabric.contracts.quotas import (
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.contracts.zero_limits import zeros_among
+from flowfabric.contracts.spending import BudgetSummary
+from flowfabric.contracts.zero_limits import HARD, SOFT, stated_limits, zeros_among
 from flowfabric.util.arguments import amounts, milliseconds, refusal, require
 lazy from flowfabric.engine.interface import AnyEngine
 lazy from flowfabric.engine.layers import EntryPoint
 
 Amounts: TypeAlias = Mapping[str, int]
+Limits: TypeAlias = Mapping[str, int | None]
 
 
 class Budget:
@@ -69,12 +73,13 @@ class Budget:
     async def status(self) -> BudgetStatus:
         """Return the budget's limits, overrides, usage, breach counts and next reset.
 
+        A dimension is absent from the limits if it has none.
+
         Raises:
             BudgetNotFound: the budget does not exist.
         """
-        return await self._engine.execute(
-            GetBudgetStatusArgs(budget_id=self.budget_id), namespace=self._namespace
-        )
+        query = GetBudgetStatusArgs(budget_id=self.budget_id)
+        return as_stated(await self._engine.execute(query, namespace=self._namespace))
 
     async def report(self, amounts: Amounts, *, key: str | None = None) -> ReportUsageResult:
         """Report usage that belongs to no run. Handlers use ``task.report_usage`` instead.
@@ -125,16 +130,15 @@ class Budget:
         await send(self._sender, ("budget.hold", self.name), hold)
 
     async def change_limits(
-        self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
+        self, *, hard: Limits | None = None, soft: Limits | None = None, reason: str = ""
     ) -> None:
         """Override the budget's limits for the given dimensions, and log the reason.
 
-        A limit of 0 means no limit. Limits that are not given stay unchanged.
+        0 allows nothing, and None means no limit. Limits that are not given stay unchanged.
 
         Raises:
             BudgetNotFound: the budget does not exist.
         """
-        hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
         await self._engine.execute(
             limits_change(self.budget_id, hard, soft, reason), namespace=self._namespace
         )
@@ -158,8 +162,8 @@ def budget_creation(
     name: str,
     namespace: str,
     *,
-    hard: Amounts | None = None,
-    soft: Amounts | None = None,
+    hard: Limits | None = None,
+    soft: Limits | None = None,
     on_hard_limit: str | None = None,
     on_soft_limit: str = OnSoftLimit.WARN,
     enforcement_mode: str = EnforcementMode.STRICT,
@@ -173,7 +177,7 @@ def budget_creation(
         InvalidInput: a policy or mode is unknown, or a limit is not a number.
     """
     require(name, str, "name", "the name of a budget")
-    hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
+    hard, soft, zero_limits = _numbers_of(hard, soft)
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
     if on_hard_limit is None:
         on_hard_limit = OnHardLimit.PAUSE if per_ms else OnHardLimit.DENY
@@ -188,22 +192,50 @@ def budget_creation(
         dimensions=dimensions,
         hard_limits=_limits(dimensions, hard),
         soft_limits=_limits(dimensions, soft),
+        zero_limits=zero_limits,
         on_hard_limit=_parse_choice(OnHardLimit, "on_hard_limit", on_hard_limit),
         on_soft_limit=_parse_choice(OnSoftLimit, "on_soft_limit", on_soft_limit),
         enforcement_mode=_parse_choice(EnforcementMode, "enforcement_mode", enforcement_mode),
     )
 
 
-def limits_change(budget_id: str, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
+def limits_change(
+    budget_id: str, hard: Limits | None, soft: Limits | None, reason: str
+) -> ChangeBudgetLimitsArgs:
     """Return the command that changes the given limits of a budget, and no others."""
+    hard, soft, zero_limits = _numbers_of(hard, soft)
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
     return ChangeBudgetLimitsArgs(
         budget_id=budget_id,
         dimensions=dimensions,
         hard_limits=tuple(map(hard.get, dimensions)),
         soft_limits=tuple(map(soft.get, dimensions)),
+        zero_limits=zero_limits,
         reason=reason,
     )
+
+
+def as_stated[B: (BudgetStatus, BudgetSummary)](budget: B) -> B:
+    """Return a budget with only the limits that are set, among which 0 allows nothing."""
+    return replace(
+        budget,
+        hard_limits=stated_limits(budget.hard_limits, HARD, budget.zero_limits),
+        soft_limits=stated_limits(budget.soft_limits, SOFT, budget.zero_limits),
+    )
+
+
+def _numbers_of(
+    hard: Limits | None, soft: Limits | None
+) -> tuple[dict[str, int], dict[str, int], tuple[str, ...]]:
+    """Validate a budget's limits, and return them as commands take them, with their ``zero_limits``."""
+    numbers, zero_limits = [], tuple[str, ...]()
+    for prefix, limits in ((HARD, hard), (SOFT, soft)):
+        given: Any = limits
+        if isinstance(limits, Mapping):
+            zero_limits += zeros_among({f"{prefix}{name}": limit for name, limit in limits.items()})
+            given = {name: 0 if limit is None else limit for name, limit in limits.items()}
+        numbers.append(amounts(given, prefix.rstrip(".")))
+    return numbers[0], numbers[1], zero_limits
 
 
 def _parse_choice[W: StrEnum](choices: type[W], field: str, word: str) -> W:

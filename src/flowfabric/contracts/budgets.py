@@ -2,7 +2,7 @@
 
 A budget counts usage per dimension for the current period. A usage report that would exceed a hard
 limit is rejected and only increments the breach count, unless the report sets ``already_spent``.
-A limit of 0 means unlimited.
+A limit of 0 means unlimited, unless ``zero_limits`` names it.
 """
 
 from typing import Annotated, TypeAlias
@@ -123,6 +123,8 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
 
     It excludes ``reset_interval_ms``, and the ``on_hard_limit`` action ``cancel``.
     """
+    zero_limits: SettingNames = ()
+    """The limits, such as ``hard.cents``, whose 0 allows nothing, instead of being no limit."""
 
     def validate(self) -> None:
         """Check that the lists have equal lengths, dimensions are unique and the period is valid."""
@@ -164,6 +166,8 @@ class BudgetLimitsChanged(Outcome, tag="Changed"):
 
     hard_limits: dict[str, Amount]
     soft_limits: dict[str, Amount]
+    zero_limits: SettingNames = ()
+    """The limits, such as ``hard.cents``, whose 0 allows nothing, instead of being no limit."""
 
 
 class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
@@ -177,6 +181,8 @@ class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
     """The new soft limit of each dimension, or None to leave it unchanged."""
     reason: Text = ""
     """The reason for the change, recorded in the operator log."""
+    zero_limits: SettingNames = ()
+    """The limits, such as ``hard.cents``, whose 0 allows nothing, instead of being no limit."""
 
     def validate(self) -> None:
         """Check that the lists have equal lengths and that the dimensions are unique."""
@@ -264,6 +270,8 @@ class BudgetStatus(Value):
     """The time for which an amount counts after it is settled, or 0 if it counts until a reset."""
     held_until: TimestampMs | None = None
     """The end of the hold, if the budget is on hold."""
+    zero_limits: SettingNames = ()
+    """The limits, such as ``hard.cents``, whose 0 allows nothing, instead of being no limit."""
 
 
 class GetBudgetStatusArgs(Command[BudgetStatus]):

@@ -27,7 +27,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
 )
 from flowfabric.contracts.limits import RESERVATIONS_MAX
-from flowfabric.contracts.overrides import Override
+from flowfabric.contracts.overrides import Override, SettingNames
 
 BlockIds: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=RESERVATIONS_MAX)]
 
@@ -208,6 +208,7 @@ class BudgetSummary(Value):
     per_ms: DurationMs = 0
     """See ``BudgetStatus``."""
     held_until: TimestampMs | None = None
+    zero_limits: SettingNames = ()
 
 
 class BudgetsPage(Value):

@@ -82,7 +82,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     AppendFrameArgs: ("writes",),
     UpdateProgressArgs: ("writes",),
     CreatePendingWaitpointArgs: ("writes",),
-    BudgetStatus: ("reserved", "overrides", "held_until"),
+    BudgetStatus: ("reserved", "overrides", "held_until", "zero_limits"),
     ResumePolicy: ("resume_delay_ms",),
     Count: ("matcher",),
     FreshWaitpoint: ("prompt",),

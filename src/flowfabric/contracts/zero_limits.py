@@ -12,7 +12,10 @@ from flowfabric.errors import InvalidInput
 
 NOTHING: Final = "nothing"
 """A limit of 0 as the value of a setting or an override."""
-LIMIT_PREFIXES: Final = ("hard.", "soft.", "max_")
+HARD: Final = "hard."
+SOFT: Final = "soft."
+"""The prefixes of a budget's limits. The rest of the setting's name is the dimension."""
+LIMIT_PREFIXES: Final = (HARD, SOFT, "max_")
 """The beginnings of the names of the settings that are limits."""
 
 
@@ -28,6 +31,11 @@ def zeros_among(stated: Mapping[str, object]) -> tuple[str, ...]:
 def stated_limit(number: int | None, setting: str, zero_limits: Collection[str]) -> int | None:
     """Return a limit as users state it: None for no limit, and 0 if it allows nothing."""
     return number or (0 if setting in zero_limits else None)
+
+
+def stated_limits(numbers: Mapping[str, int], prefix: str, zero_limits: Collection[str]) -> dict[str, int]:
+    """Return a budget's hard or soft limits as users state them, without the dimensions that have none."""
+    return {name: number for name, number in numbers.items() if number or prefix + name in zero_limits}
 
 
 def setting_values(numbers: Mapping[str, int], zero_limits: Collection[str]) -> dict[str, int | str]:

@@ -1,4 +1,4 @@
-"""Budgets with ``--per`` on the command line."""
+"""Budgets with ``--per``, and limits of 0, on the command line."""
 
 import json
 
@@ -52,3 +52,19 @@ def test_a_bad_window_or_hold_is_refused_and_changes_nothing(shell, command, mes
     assert shell.run("budget", *command.split())[0] != 0
     assert message in shell.err
     assert shell.out("budget", "list", "--json") == before
+
+
+def test_a_limit_of_zero_allows_nothing_and_none_lifts_it(shell):
+    def limits():
+        quota = json.loads(shell.out("quota", "show", "mail", "--json"))
+        return shown(shell, "llm")["hard_limits"], quota["max_requests_per_window"], quota["max_concurrent"]
+
+    shell.out("budget", "create", "llm", "--hard", "cents=0", "--hard", "tokens=5")
+    shell.out("quota", "create", "mail", "--concurrent", "0")
+    assert limits() == ({"cents": 0, "tokens": 5}, None, 0)
+    assert shell.out("quota", "list").splitlines()[1].split() == ["mail", "no", "limit", "0", "-"]
+    shell.out("budget", "limit", "llm", "--hard", "cents=none")
+    shell.out("quota", "limit", "mail", "--requests", "0")
+    assert limits() == ({"tokens": 5}, 0, 0)
+    shell.out("quota", "limit", "mail", "--concurrent", "none")
+    assert limits() == ({"tokens": 5}, 0, None)

@@ -134,7 +134,7 @@ async def test_a_limit_is_read_like_any_whole_number(client, ff, subject):
 
     async def limit():
         if subject == "budget":
-            return (await budget.status()).hard_limits["tokens"]
+            return (await budget.status()).hard_limits.get("tokens")
         return (await quota.limits()).max_concurrent
 
     address, name = {
@@ -147,6 +147,10 @@ async def test_a_limit_is_read_like_any_whole_number(client, ff, subject):
     assert (response.status_code, "without separators" in response.text, await limit()) == (400, True, 5)
     await form.send(client, {name: "2000", "reason": "busy"})
     assert await limit() == 2_000
+    for typed, stored in (("0", 0), ("", None)):
+        await (await open_form(client, address)).send(client, {name: typed, "reason": "busy"})
+        assert await limit() == stored
+        assert (await client.get("/ui/budgets")).is_success
 
 
 def test_no_template_has_a_number_control():

@@ -21,7 +21,7 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.unknown_names import dimensions_of, warn_of_unknown
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
-from flowfabric.client.budgets import Budget, Quota, budget_creation, quota_creation
+from flowfabric.client.budgets import Budget, Quota, as_stated, budget_creation, quota_creation
 from flowfabric.contracts.budgets import BudgetCreated, BudgetStatus, HoldBudgetArgs, ResetBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
 from flowfabric.contracts.quotas import (
@@ -85,7 +85,7 @@ async def _show(arguments: Namespace) -> int:
     headroom = f"none since {closed}" if closed else "yes"
     times = [("next reset", shown_time(status.next_reset_at) or "none")]
     if status.per_ms:
-        is_full = any(0 < limit <= status.usage.get(name, 0) for name, limit in status.hard_limits.items())
+        is_full = any(limit <= status.usage.get(name, 0) for name, limit in status.hard_limits.items())
         headroom = "none for now" if is_full or status.held_until else "yes"
         times = [("per", _window(status)), ("held until", shown_time(status.held_until) or "not on hold")]
     fields = [
@@ -107,9 +107,10 @@ def _window(status: BudgetStatus | BudgetSummary) -> str:
 
 def _dimension_rows(status: BudgetStatus | BudgetSummary) -> list[list[str]]:
     names = sorted({*status.usage, *status.hard_limits, *status.soft_limits})
-    limits = (status.soft_limits, status.hard_limits, status.reserved)
+    reserved = {name: amount for name, amount in status.reserved.items() if amount}
+    limits = (status.soft_limits, status.hard_limits, reserved)
     return [
-        [name, str(status.usage.get(name, 0)), *(str(amounts.get(name) or "-") for amounts in limits)]
+        [name, str(status.usage.get(name, 0)), *(str(amounts.get(name, "-")) for amounts in limits)]
         for name in names
     ]
 
@@ -117,7 +118,9 @@ def _dimension_rows(status: BudgetStatus | BudgetSummary) -> list[list[str]]:
 async def _list(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budgets = [
-            budget async for page in pages(engine, ListBudgetsArgs(), "after") for budget in page.budgets
+            as_stated(budget)
+            async for page in pages(engine, ListBudgetsArgs(), "after")
+            for budget in page.budgets
         ]
     budgets.sort(key=lambda budget: budget.name)
     times = "closed_at", "next_reset_at", "held_until"

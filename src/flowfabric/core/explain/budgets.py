@@ -9,11 +9,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.explaining import Detail, WaitingReason
+from flowfabric.contracts.zero_limits import HARD
 from flowfabric.core.explain.facts import Facts, Reason
 from flowfabric.core.instants import duration_words
 from flowfabric.core.records import Blocker, Budget, BudgetUsage
 lazy from flowfabric.core.explain.commands import shell_command
-lazy from flowfabric.core.rules.budgets.manage import HARD, fits, without_lowering
+lazy from flowfabric.core.rules.budgets.manage import fits, without_lowering
 lazy from flowfabric.core.rules.budgets.pacing import pacing_of
 lazy from flowfabric.core.rules.budgets.promises import unknown_amounts
 

@@ -11,6 +11,7 @@ from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
 )
+from flowfabric.contracts.zero_limits import HARD, SOFT, stated_limits
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.overrides import Settings
 from flowfabric.core.records.shares import Sharing
@@ -41,6 +42,8 @@ class Budget(Record):
     reset_interval_ms: int = 0
     hard_limits: dict[str, int] = {}
     soft_limits: dict[str, int] = {}
+    """Both have every dimension of the budget. 0 means no limit, unless ``zero_limits`` names the setting."""
+    zero_limits: tuple[str, ...] = ()
     period: int = 0
     """The number of times the budget was reset. Usage and ledgers belong to one period."""
     last_reset_at: int | None = None
@@ -87,6 +90,16 @@ class Budget(Record):
         expire.
         """
         return 0 if self.settings is None else int(self.settings.declared.get(PER, 0))
+
+    @property
+    def hard(self) -> dict[str, int]:
+        """The hard limits that are set, among which 0 allows nothing."""
+        return stated_limits(self.hard_limits, HARD, self.zero_limits)
+
+    @property
+    def soft(self) -> dict[str, int]:
+        """The same for soft limits."""
+        return stated_limits(self.soft_limits, SOFT, self.zero_limits)
 
     def hold_end(self, now: int) -> int | None:
         """Return the end of the hold, or None if the budget is not on hold."""

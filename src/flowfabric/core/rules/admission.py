@@ -293,7 +293,7 @@ def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str
         return f"{named}: the hard limit of {refusal.details['dimension']} is reached"
     if isinstance(refusal, errors.ConcurrencyLimitExceeded):
         limit = refusal.details["concurrent_max"]
-        return f"{named}: {limit} are running" if limit else f"{named}: a limit of 0 allows no run"
+        return f"{named}: a limit of 0 allows no run" if limit == "0" else f"{named}: {limit} are running"
     return f"{named}: {refusal.details['requests_max']} in one window"
 
 

@@ -136,7 +136,7 @@ class _Waker:
             engine.rounds.serve(self._turn_of(execution))
             # Read about as many as fit, and the one after them, which gets the next promise.
             for name, amount in first[execution.execution_id].amounts.items():
-                if amount and (limit := budget.hard_limits.get(name)):
+                if amount and (limit := budget.hard.get(name)) is not None:
                     count = min(count, max(limit - usage.usage.get(name, 0), 0) // amount + 2)
         return await self._serve_turns(executions, count, absent)
 
@@ -238,8 +238,8 @@ class _Waker:
         # Check the mode, because a new declared value may have changed it since executions began to wait.
         is_enforced = budget.enforcement_mode is EnforcementMode.STRICT
         for dimension in budget.largest_wanted:
-            limit = budget.hard_limits.get(dimension)
-            room = limit - self._usage.usage.get(dimension, 0) if limit and is_enforced else None
+            limit = budget.hard.get(dimension)
+            room = limit - self._usage.usage.get(dimension, 0) if limit is not None and is_enforced else None
             yield dimension, index_scope(budget.budget_id, dimension), room
 
     async def _fitting_rows(self, limit: int) -> list[Row]:
@@ -252,13 +252,15 @@ class _Waker:
     async def _refused_rows(self) -> list[Row]:
         """Return a page of the executions whose reservation can only be refused, or cancels them."""
         budget, usage, read, rows = self._budget, self._usage, self._engine.store.read_index, list[Row]()
-        limits = without_lowering(budget).hard_limits
+        limits = without_lowering(budget).hard
         for dimension, scope, room in self._rooms():
             if budget.on_hard_limit is OnHardLimit.CANCEL and room is not None:
                 unspent = room + usage.reserved.get(dimension, 0) - usage.stalled.get(dimension, 0)
                 rows += await read(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)
             elif budget.closed_at is None and budget.on_hard_limit is OnHardLimit.DENY and not budget.per_ms:
                 rows += await read(WANTED, scope, limit=PAGE)
-            elif budget.closed_at is None and room is not None and (limit := limits[dimension]):
+            elif (
+                budget.closed_at is None and room is not None and (limit := limits.get(dimension)) is not None
+            ):
                 rows += await read(WANTED, scope, after=(limit + 1, ""), limit=PAGE)
         return rows

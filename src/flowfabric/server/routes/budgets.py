@@ -1,6 +1,6 @@
 """Routes for budgets and quota policies."""
 
-from typing import Any
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 from msgspec.structs import asdict
@@ -8,7 +8,6 @@ from starlette.responses import Response
 
 from flowfabric.client.budgets import limits_change, quota_change
 from flowfabric.contracts.budgets import (
-    AmountByDimension,
     BudgetCreated,
     BudgetHeld,
     BudgetLimitsChanged,
@@ -22,7 +21,8 @@ from flowfabric.contracts.budgets import (
     ReportUsageResult,
     ResetBudgetArgs,
 )
-from flowfabric.contracts.ids import Amount, DurationMs, Text
+from flowfabric.contracts.ids import Amount, DurationMs, Name, Text
+from flowfabric.contracts.limits import DIMENSIONS_MAX
 from flowfabric.contracts.overrides import OverridesRemoved, SettingNames
 from flowfabric.contracts.quotas import (
     CreateQuotaPolicyArgs,
@@ -38,12 +38,14 @@ from flowfabric.server.routing import plain_route, route
 BUDGET = "/v1/budgets/{budget_id}"
 QUOTA = "/v1/quotas/{quota_policy_id}"
 
+_LimitByDimension: TypeAlias = Annotated[dict[Name, Amount | None], msgspec.Meta(max_length=DIMENSIONS_MAX)]
+
 
 class BudgetLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """New limits for a budget, by dimension. 0 means no limit."""
+    """New limits for a budget, by dimension. 0 allows nothing, and null means no limit."""
 
-    hard: AmountByDimension = {}
-    soft: AmountByDimension = {}
+    hard: _LimitByDimension = {}
+    soft: _LimitByDimension = {}
     reason: Text = ""
 
 

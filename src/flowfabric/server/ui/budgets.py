@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from flowfabric.client.budgets import limits_change
+from flowfabric.client.budgets import as_stated, limits_change
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, RemoveBudgetOverridesArgs
 from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPoliciesPage
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
@@ -35,6 +35,7 @@ async def budgets(request: PageRequest) -> Context:
     listed, quotas = await _read_lists(request)
     return {
         "listed": listed,
+        "as_stated": as_stated,
         "quotas": quotas,
         "quota_use": await read_use(request, quotas),
         "top": top and await request.read(ListTopSpendersArgs(budget_id=top)),
@@ -48,14 +49,14 @@ async def change_limits(request: PageRequest) -> Dialog:
     """Change a budget's hard limits, leaving its soft limits unchanged."""
     budget = await request.read(GetBudgetStatusArgs(budget_id=request.path_id("budget_id")))
     dimensions = tuple({**budget.hard_limits, **budget.soft_limits, **budget.usage})
-    name = budget.name or budget.budget_id
+    name, current = budget.name or budget.budget_id, as_stated(budget).hard_limits
 
     async def act(reason: str) -> FlashMessage:
         limits = {
-            key: edited_limit(request, f"limit.{key}", f"The limit for {key}", budget.hard_limits.get(key, 0))
+            key: edited_limit(request, f"limit.{key}", f"The limit for {key}", current.get(key))
             for key in dimensions
         }
-        changed = {key: limit for key, limit in limits.items() if limit is not None}
+        changed = {key: limit for key, limit in limits.items() if limit is not ...}
         if not changed:
             return FlashMessage(f"No limit of {name} was changed.")
         await request.execute(limits_change(budget.budget_id, changed, {}, reason))
@@ -63,11 +64,12 @@ async def change_limits(request: PageRequest) -> Dialog:
 
     return Dialog(
         title=f"Change the limits of {name}",
-        text="Runs that wait for this budget continue once the limits allow. 0 means no limit.",
+        text="Runs that wait for this budget continue once the limits allow. "
+        "0 allows nothing, and an empty field means no limit.",
         button="Change the limits",
         act=act,
         template="limits_dialog",
-        context={"budget": budget, "dimensions": dimensions},
+        context={"budget": budget, "dimensions": dimensions, "current": current},
     )
 
 

@@ -20,6 +20,7 @@ from flowfabric.contracts.budgets import (
     ResetBudgetResult,
 )
 from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX
+from flowfabric.contracts.zero_limits import HARD, setting_numbers, stated_limits
 from flowfabric.core.projection import project
 from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_identity, key_for
 from flowfabric.core.registry import rule
@@ -27,9 +28,6 @@ from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.shares import gather, read_total, should_split, split
 lazy from flowfabric.core.work import Work
 
-HARD: Final = "hard."
-SOFT: Final = "soft."
-"""The prefix of the setting ``soft.<dimension>``, which holds a dimension's soft limit."""
 SLICES: Final = 30
 """The number of parts in which a budget with ``per`` keeps a window's usage. More would free room sooner."""
 
@@ -122,11 +120,11 @@ def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
 
     The amount is negative for a dimension that is past that point.
     """
-    room = {}
+    room, hard, soft = {}, budget.hard, budget.soft
     for name in {**usage.usage, **budget.hard_limits}:
-        ceiling = budget.soft_limits.get(name) or SAFE_INTEGER_MAX
-        if hard := budget.hard_limits.get(name):
-            ceiling = min(ceiling, hard - max(1, budget.largest_wanted.get(name, 0)))
+        ceiling = soft.get(name, SAFE_INTEGER_MAX)
+        if name in hard:
+            ceiling = min(ceiling, hard[name] - max(1, budget.largest_wanted.get(name, 0)))
         room[name] = ceiling - usage.usage.get(name, 0)
     return room
 
@@ -180,14 +178,14 @@ def exhausted_dimension(budget: Budget, usage: dict[str, int]) -> str:
     """Return a dimension that has reached a hard limit that closes the budget, or "" if there is none."""
     if budget.enforcement_mode is not EnforcementMode.STRICT or budget.per_ms:
         return ""
-    reached = (name for name, limit in budget.hard_limits.items() if limit and usage.get(name, 0) >= limit)
+    reached = (name for name, limit in budget.hard.items() if usage.get(name, 0) >= limit)
     return min(reached, default="")
 
 
 def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> bool:
     """Return whether ``amount`` can be added to the usage without exceeding an enforced hard limit."""
-    limit = budget.hard_limits.get(dimension, 0) if budget.enforcement_mode is EnforcementMode.STRICT else 0
-    return not limit or usage.get(dimension, 0) + amount <= limit
+    limit = budget.hard.get(dimension) if budget.enforcement_mode is EnforcementMode.STRICT else None
+    return limit is None or usage.get(dimension, 0) + amount <= limit
 
 
 def fits_once_settled(budget: Budget, usage: BudgetUsage, dimension: str, amount: int) -> bool:
@@ -202,14 +200,17 @@ def can_ever_fit(budget: Budget, dimension: str, amount: int) -> bool:
 
 def without_lowering(budget: Budget) -> Budget:
     """Return a budget that pauses with the declared value of each hard limit that an override has lowered."""
-    if budget.on_hard_limit is not OnHardLimit.PAUSE or not budget.overrides:
+    if budget.on_hard_limit is not OnHardLimit.PAUSE or budget.settings is None or not budget.overrides:
         return budget
-    declared = {one.setting: int(one.declared or 0) for one in budget.overrides}
-    limits = dict(budget.hard_limits)
-    for name, limit in budget.hard_limits.items():
-        other = declared.get(HARD + name, limit)
-        limits[name] = limit and other and max(limit, other)
-    return replace(budget, hard_limits=limits)
+    numbers, zero_limits = setting_numbers(budget.settings.declared)
+    declared = stated_limits(numbers, "", zero_limits)
+    limits = {
+        name: max(limit, declared[HARD + name])
+        for name, limit in budget.hard.items()
+        if HARD + name in declared
+    }
+    zero_limits = tuple(HARD + name for name, limit in limits.items() if not limit)
+    return replace(budget, hard_limits=dict.fromkeys(budget.hard_limits, 0) | limits, zero_limits=zero_limits)
 
 
 def denies(budget: Budget, execution: Execution, dimension: str, amount: int) -> bool:

@@ -17,11 +17,10 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import LEDGERS_JOINED_EVERY_MS
 from flowfabric.contracts.overrides import Declared, OverridesRemoved, SettingValue
+from flowfabric.contracts.zero_limits import HARD, SOFT, setting_numbers, setting_values
 from flowfabric.core.records import FORGOTTEN, PER, Budget, BudgetUsage, Settings, budget_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import (
-    HARD,
-    SOFT,
     begin_period,
     budget_subject,
     date_settled_usage,
@@ -69,8 +68,10 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
     )
     _store(work, budget, overrides.new_settings(values, overrides.digest_of(values)))
     work.add(budget)
-    work.add(BudgetUsage(budget_id=args.budget_id, namespace=namespace))
-    log_budget_action(work, budget, "budget_created", new=format_amounts(budget.hard_limits))
+    work.add(usage := BudgetUsage(budget_id=args.budget_id, namespace=namespace))
+    log_budget_action(work, budget, "budget_created", new=format_amounts(budget.hard))
+    if budget.zero_limits:
+        open_or_close(work, work.edit(budget), usage)
     return BudgetCreated(budget_id=args.budget_id)
 
 
@@ -124,15 +125,16 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
         InvalidInput: the budget would have too many dimensions.
     """
     budget = work.edit(get_budget(work, args.budget_id))
-    old_hard, old_soft = budget.hard_limits, budget.soft_limits
-    changes: dict[str, SettingValue] = {}
+    old_hard, old_soft = budget.hard, budget.soft
+    changes, known = dict[str, int](), {*_settings_of(budget).in_force, *args.zero_limits}
     for dimension, hard, soft in zip(args.dimensions, args.hard_limits, args.soft_limits, strict=True):
         if hard is not None:
             changes[HARD + dimension] = hard
         # A caller that sends both limits gives 0 for a soft limit that does not exist.
-        if soft is not None and (soft or SOFT + dimension in _settings_of(budget).in_force):
+        if soft is not None and (soft or SOFT + dimension in known):
             changes[SOFT + dimension] = soft
-    _apply(work, budget, overrides.override(work, _settings_of(budget), changes, args.reason))
+    values = setting_values(changes, args.zero_limits)
+    _apply(work, budget, overrides.override(work, _settings_of(budget), values, args.reason))
     require_dimensions(budget.hard_limits)
     # The budget may be closed because it refused a usage report. Reopen it even if no limit has changed.
     open_or_close(work, budget, get_usage(work, budget))
@@ -141,12 +143,14 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
         budget,
         "budget_limits_changed",
         old=format_amounts(old_hard),
-        new=format_amounts(budget.hard_limits),
+        new=format_amounts(budget.hard),
         old_soft=format_amounts(old_soft),
-        new_soft=format_amounts(budget.soft_limits),
+        new_soft=format_amounts(budget.soft),
         reason=args.reason,
     )
-    return BudgetLimitsChanged(hard_limits=budget.hard_limits, soft_limits=budget.soft_limits)
+    return BudgetLimitsChanged(
+        hard_limits=budget.hard_limits, soft_limits=budget.soft_limits, zero_limits=budget.zero_limits
+    )
 
 
 @rule(RemoveBudgetOverridesArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
@@ -201,6 +205,8 @@ def _values(
 ) -> dict[str, SettingValue]:
     # Store FAIL as its synonym DENY, so that releases that support only DENY can read the record.
     on_hard_limit = OnHardLimit.DENY if budget.on_hard_limit is OnHardLimit.FAIL else budget.on_hard_limit
+    limits = {HARD + name: limit for name, limit in hard.items()}
+    limits |= {SOFT + name: limit for name, limit in soft.items()}
     return {
         "scope_type": budget.scope_type,
         "scope_id": budget.scope_id,
@@ -208,8 +214,7 @@ def _values(
         "on_hard_limit": str(on_hard_limit),
         "on_soft_limit": str(budget.on_soft_limit),
         "reset_interval_ms": budget.reset_interval_ms,
-        **{HARD + dimension: limit for dimension, limit in hard.items()},
-        **{SOFT + dimension: limit for dimension, limit in soft.items()},
+        **setting_values(limits, budget.zero_limits),
     }
 
 
@@ -255,8 +260,9 @@ def _store(work: Work, budget: Budget, settings: Settings) -> None:
     values = settings.in_force
     dimensions = dict.fromkeys(setting.partition(".")[2] for setting in values if _is_limit(setting))
     budget.settings = settings
-    budget.hard_limits = {name: int(values.get(HARD + name, 0)) for name in dimensions}
-    budget.soft_limits = {name: int(values.get(SOFT + name, 0)) for name in dimensions}
+    numbers, budget.zero_limits = setting_numbers(values)
+    budget.hard_limits = {name: numbers.get(HARD + name, 0) for name in dimensions}
+    budget.soft_limits = {name: numbers.get(SOFT + name, 0) for name in dimensions}
     budget.scope_type, budget.scope_id = str(values["scope_type"]), str(values["scope_id"])
     budget.enforcement_mode = EnforcementMode(str(values["enforcement_mode"]))
     budget.on_hard_limit = OnHardLimit(str(values["on_hard_limit"]))

@@ -227,7 +227,7 @@ def _enforced_limit(report: Report, after: Deltas) -> str:
     if report.budget.enforcement_mode is not EnforcementMode.STRICT:
         return ""
     checked = {**report.deltas, **after} if report.already_spent else report.deltas
-    return _first_over(report.budget.hard_limits, after, checked)
+    return _first_over(report.budget.hard, after, checked)
 
 
 def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
@@ -269,7 +269,11 @@ def added(amounts: Deltas, deltas: Deltas) -> Deltas:
 
 def _first_over(limits: Deltas, usage: Deltas, deltas: Deltas) -> str:
     """Return the first dimension in ``deltas`` whose usage exceeds its limit, or "" if there is none."""
-    over = (name for name, delta in deltas.items() if delta and 0 < limits.get(name, 0) < usage.get(name, 0))
+    over = (
+        name
+        for name, delta in deltas.items()
+        if delta and name in limits and limits[name] < usage.get(name, 0)
+    )
     return next(over, "")
 
 
@@ -322,16 +326,16 @@ def record_breaches(
     returned as a soft breach.
     """
     budget = report.budget
-    hard = _first_over(budget.hard_limits, after, report.deltas)
+    hard = _first_over(budget.hard, after, report.deltas)
     if hard:
         usage.breach_count += 1
         usage.last_breach_at, usage.last_breach_dimension = work.now, hard
-        _publish_breaches(work, report, "hard_breach", budget.hard_limits, before=before, after=after)
+        _publish_breaches(work, report, "hard_breach", budget.hard, before=before, after=after)
     enforced = _enforced_limit(report, after)
     if enforced:
         _cancel_attached(work, budget)
         return _hard_breach(report, after, enforced)
-    over = hard or _first_over(budget.soft_limits, after, report.deltas)
+    over = hard or _first_over(budget.soft, after, report.deltas)
     if not over:
         return UsageApplied()
     usage.soft_breach_count += 1
@@ -349,7 +353,7 @@ def warn_of_soft_limits(work: Work, budget: Budget, spender: str, usage: BudgetU
     if budget.on_soft_limit is OnSoftLimit.WARN:
         after = settled_usage(usage)
         report = Report(budget, spender, after)
-        _publish_breaches(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
+        _publish_breaches(work, report, "soft_breach", budget.soft, before=before, after=after)
 
 
 def _publish_breaches(
@@ -357,8 +361,8 @@ def _publish_breaches(
 ) -> None:
     """Publish an event for each limit that this usage report has exceeded for the first time."""
     for dimension in report.deltas:
-        limit = limits.get(dimension, 0)
-        if limit and before.get(dimension, 0) <= limit < after[dimension]:
+        limit = limits.get(dimension)
+        if limit is not None and before.get(dimension, 0) <= limit < after[dimension]:
             _publish(work, report, name, dimension, limit)
 
 
