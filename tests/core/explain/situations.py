@@ -245,6 +245,7 @@ SITUATIONS = {
     "a sleep": asleep(),
     "a sleep that is overdue": asleep(-2 * MINUTE),
     "a start time": blocked(BlockerKind.TIME, after=2 * HOUR),
+    "a provider's pause": asleep(30 * SECOND, pause_ends_at=NOW + 30 * SECOND),
     "a step's next try": asleep(30 * SECOND, next_try=failed_try()),
     "a step's next try, at the provider's time": asleep(30 * SECOND, next_try=failed_try(is_hinted=True)),
     "the next attempt": blocked(
