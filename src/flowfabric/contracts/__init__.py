@@ -76,7 +76,7 @@ if TYPE_CHECKING:
 else:
     _HELPERS: Final = frozenset({
         "check", "cron", "durations", "member_errors", "options", "packed", "pages", "predicates", "schema",
-        "wire", "words",
+        "wire", "words", "zero_limits",
     })  # fmt: skip
     """Helper modules, whose names this package does not re-export."""
 

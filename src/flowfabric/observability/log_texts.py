@@ -36,7 +36,7 @@ class LogText(NamedTuple):
     @classmethod
     def of_line(cls, line: str) -> LogText:
         """Split a formatter's output where its traceback begins."""
-        line = _COLOUR.sub("", line) if "\x1b" in line else line
+        line = _without_colours(line)
         return cls(*_TRACE_START.split(line, maxsplit=1)) if "\n" in line else cls(line)
 
 
@@ -61,7 +61,8 @@ class OriginalText:
 
     def compare(self, written: LogText) -> tuple[LogText | None, bool]:
         """Return the text to store if ``written`` masks anything, and whether it has a traceback at all."""
-        message, trace = self.text
+        message, trace = map(_without_colours, self.text)
+        written = LogText(*map(_without_colours, written))
         has_trace = trace in (written.trace, "") or json.dumps(trace)[1:-1] in written.message
         if has_trace and message in written.message:
             return None, bool(trace)
@@ -152,6 +153,10 @@ def _spellings(value: object) -> Iterator[tuple[str, ...]]:
             yield from _spellings(item)
     elif value is not None and not isinstance(value, bool):
         yield str(value), repr(value), getattr(value, "isoformat", value.__str__)()
+
+
+def _without_colours(text: str) -> str:
+    return _COLOUR.sub("", text) if "\x1b" in text else text
 
 
 def _words(text: str) -> list[str]:

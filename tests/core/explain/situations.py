@@ -336,6 +336,7 @@ SITUATIONS = {
         for seconds in (1, 60, 600, 3_600, 86_400)
     },
     "a key's concurrency": quota(max_concurrent=4),
+    "a quota of 0": quota(zero_limits=("max_concurrent",)),
     "a key's earlier runs": quota(),
     "a lock": with_lock(blocked(BlockerKind.LOCK), OTHER),
     "a lock that is free": with_lock(blocked(BlockerKind.LOCK), ""),
