@@ -227,6 +227,34 @@ async def test_a_traceback_is_left_out_only_if_no_handler_writes_it(stored):
     assert await stored(decline, short, output()) == await stored(decline, output())
 
 
+async def test_a_handler_that_only_names_the_error_masks_no_traceback(stored):
+    class Alert(logging.Formatter):
+        def format(self, record):
+            return f"{record.getMessage()} ({record.exc_info[0].__name__})"
+
+    assert await stored(decline, output(Alert()), output()) == await stored(decline, output())
+
+
+async def test_a_handler_that_writes_the_traceback_itself_keeps_it_in_the_store(stored):
+    class Mailing(logging.Handler):
+        """It formats as Django's ``AdminEmailHandler`` does."""
+
+        def emit(self, record):
+            short = copy.copy(record)
+            short.exc_info = short.exc_text = None
+            self.format(short)
+
+    assert await stored(decline, Mailing()) == await stored(decline, output())
+
+
+@pytest.mark.library
+@pytest.mark.server  # urllib3 binds a socket when it is imported
+async def test_sentry_does_not_count_as_a_handler_that_writes_a_dropped_record(stored):
+    from sentry_sdk.integrations.logging import BreadcrumbHandler
+
+    assert await stored(charge, output(None, without_cards), BreadcrumbHandler()) == ["done"]
+
+
 async def test_a_masked_value_of_a_structured_message_is_not_stored(stored):
     class WithoutPin(Json):
         def format(self, record):

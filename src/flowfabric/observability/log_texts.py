@@ -71,10 +71,10 @@ class OriginalText:
             has_message = message in line.text or all(map(line.has, message.splitlines()))
         else:
             has_message = all(any(map(line.has, spellings)) for spellings in self._values)
-        # An error's type or any of its words shows that the formatter has not left the traceback out.
-        error_words = set(_words(trace.rpartition("\n")[2])).difference(_words(message))
         is_trace_whole = all(map(line.has, _error_texts(trace, line)))
-        has_trace = is_trace_whole or bool(written.trace) or any(map(line.has, error_words))
+        # A line that only names the error has left the traceback out, and masks nothing of it.
+        frames = (text for row in trace.splitlines() if (text := row.lstrip(" |")).startswith('File "'))
+        has_trace = is_trace_whole or bool(written.trace) or any(map(line.has, frames))
         if not has_message:
             return written, has_trace
         if has_trace and not is_trace_whole:

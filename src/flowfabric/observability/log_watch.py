@@ -80,6 +80,8 @@ class LogWatch:
         self.original = OriginalText(record)
         self._awaited: dict[int, tuple[QueueListener, logging.LogRecord, threading.Event]] = {}
         self._deadline = 0.0
+        self.formatted: logging.LogRecord | None = None
+        """The record that a handler has last passed to its ``format``."""
 
     @property
     def is_pending(self) -> bool:
@@ -132,6 +134,7 @@ class LogWatch:
 
     def note_format(self, handler: logging.Handler, record: logging.LogRecord, line: object) -> None:
         """Note what a handler's ``format`` has returned for a record."""
+        self.formatted = record
         is_plain = type(handler.formatter) in _PLAIN_FORMATTERS
         is_plain &= type(handler).format is logging.Handler.format
         self.note(self.original.text_of(record), is_output=is_plain)

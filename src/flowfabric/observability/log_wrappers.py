@@ -88,6 +88,11 @@ def _handling(inner: Method) -> Method:
     def handle(handler: logging.Handler, record: logging.LogRecord) -> Any:
         if (watch := state.watch) is None:
             return inner(handler, record)
+        if type(handler).__module__.startswith(
+            "sentry_sdk."
+        ):  # It gets every record, past the app's handlers.
+            with watching_only(None):
+                return inner(handler, record)
         outputs = watch.findings.outputs
         with watching_only(begin(watch, handler)):
             passed = inner(handler, record)
@@ -113,10 +118,12 @@ def _end_handling(watch: LogWatch, handler: logging.Handler, passed: object, out
     if not passed:
         watch.findings.is_filtered = True
         return
-    if watch.findings.outputs > outputs:
-        return
     record = passed if isinstance(passed, logging.LogRecord) else watch.record
-    if not (targets := targets_of(handler)):
+    if watch.findings.outputs > outputs:
+        # A handler that formats a copy of its own, as Django's for mail does, writes the traceback itself.
+        if watch.formatted is not record and not targets_of(handler):
+            watch.findings.has_trace |= bool(record.exc_info)
+    elif not (targets := targets_of(handler)):
         # A handler that has formatted nothing has sent the record itself somewhere.
         watch.note(watch.original.text_of(record), is_output=True)
     elif isinstance(handler, MemoryHandler):
