@@ -35,7 +35,7 @@ _HOST: Final = rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*+"
 _ATOM: Final = r"[\w!#$%&'*+/=?^`{|}~-]++"
 _EMAIL: Final = rf'(?:{_ATOM}(?:\.{_ATOM})*+|"(?:[ !#-\[\]-~]|\\[ -~])*+")@{_HOST}'
 _SCHEME: Final = r"[A-Za-z][A-Za-z0-9+.-]*+:"
-_URI_PART: Final = r"(?:[\w.~:/?@!$&'()*+,;=\[\]-]|%[0-9A-Fa-f]{2})*+"
+_URI_PART: Final = r"(?:[\w.~:/?@!$&'()*+,;=|\[\]-]|%[0-9A-Fa-f]{2})*+"
 _REFERENCE: Final = rf"{_URI_PART}(?:#{_URI_PART})?"
 _POINTER: Final = r"(?:/(?:[^~/]|~[01])*+)*+"
 
@@ -53,11 +53,9 @@ TEXT_FORMATS: Final[dict[str, Callable[[str], object]]] = {
     "idn-email": _matcher(_EMAIL, re.UNICODE),
     "hostname": _matcher(_HOST),
     "idn-hostname": _matcher(_HOST, re.UNICODE),
-    "uri": _matcher(_SCHEME + _REFERENCE),
-    "url": _matcher(_SCHEME + _REFERENCE),
-    "iri": _matcher(_SCHEME + _REFERENCE, re.UNICODE),
-    "uri-reference": _matcher(_REFERENCE),
-    "iri-reference": _matcher(_REFERENCE, re.UNICODE),
+    # People copy addresses as browsers show them, with letters that are not escaped.
+    **dict.fromkeys(("uri", "url", "iri"), _matcher(_SCHEME + _REFERENCE, re.UNICODE)),
+    **dict.fromkeys(("uri-reference", "iri-reference"), _matcher(_REFERENCE, re.UNICODE)),
     "json-pointer": _matcher(_POINTER),
     "relative-json-pointer": _matcher(rf"(?:0|[1-9][0-9]*+)(?:#|{_POINTER})"),
     "ipv4": lambda text: ipaddress.ip_address(text).version == 4,  # noqa: PLR2004

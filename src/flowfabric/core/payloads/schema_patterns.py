@@ -17,17 +17,16 @@ _TOKENS: Final = re.compile(r"\\[pP]\{[^}]*\}|\\.|\[:\w+:\]|\[\^?|\{(\d+)(?:,\d*
 _ASCII_CLASSES: Final = {
     r"\d": "0-9",
     r"\D": r"\x00-/:-\U0010ffff",
-    r"\w": "0-9A-Z_a-z",
-    r"\W": r"\x00-/:-@\[-\^`\{-\U0010ffff",
 }
-_ANCHORS: Final = {"$": r"\Z", r"\b": r"(?a:\b)", r"\B": r"(?a:\B)"}
+_ANCHORS: Final = {"$": r"\Z"}
 
 
 @lru_cache(256)
 def compiled_pattern(pattern: str) -> regex.Pattern[str] | None:
     r"""Compile a schema's pattern, or return None if it is invalid or too large.
 
-    As in JavaScript, ``\d`` and ``\w`` match only ASCII, and ``$`` does not match before a final line break.
+    As in JavaScript, ``\d`` matches only ASCII, and ``$`` does not match before a final line break. As in
+    Python and Pydantic, ``\w`` matches any letter, so that no name is refused.
 
     >>> [bool(compiled_pattern(r"^\d$").search(text)) for text in ("1", "1\n", "\u0661")]
     [True, False, False]
