@@ -143,6 +143,23 @@ async def test_the_journal_of_a_fork_stays_masked_when_its_original_is_deleted(f
     assert page.json()["is_masked"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("as_text", [False, True])
+async def test_the_step_that_proposes_a_call_shows_no_secret_to_a_reader(ff, sim, as_text):
+    @ff.handler
+    async def agent(task: Task) -> None:
+        await task.step("model", lambda: {"args": json.dumps(arguments()) if as_text else arguments()})
+        await task.approve_call(reset, arguments())
+
+    run = await ff.submit(agent)
+    await sim.settle()
+    for role, secrets in ((Role.READ, []), (Role.OPERATOR, ["Proposed"])):
+        client = await signed_in(sim, role)
+        paths = f"/v1/runs/{run.execution_id}/steps", f"/v1/view/executions/{run.execution_id}/journal"
+        texts = [unpacked((await client.get(path)).text) for path in paths] + [await details(client, run)]
+        assert [secrets_in(text) for text in texts] == [secrets] * 3
+
+
 async def test_a_notification_and_an_explanation_have_no_secret(sim, ask):
     sent = []
     run = await ask(of=["ines", "omar"], quorum=2, notify=sent.append, remind_every=60)
@@ -226,6 +243,8 @@ ADA, BOB, HIDDEN = {"to": "ada", "key": "a"}, {"to": "bob", "key": 2}, {"key": "
         ({"key": ["a", "b"]}, {"key": ["***"]}, None),
         ([ADA, BOB], [{"to": "ben", **HIDDEN}], None),
         ([ADA, BOB], [BOB | HIDDEN, {"to": "eve", **HIDDEN}], None),
+        ([ADA, BOB], [{"to": "bobby", **HIDDEN}, {"to": "cy", "key": "c"}], None),
+        ([ADA, BOB], [ADA | HIDDEN | {"n": 1}, BOB | HIDDEN | {"n": 2}], [ADA | {"n": 1}, BOB | {"n": 2}]),
         ({"key": None}, HIDDEN, None),
     ],
 )

@@ -5,6 +5,7 @@ asterisks for them, and may send the asterisks back to leave a secret as it is.
 """
 
 import json
+import operator
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,7 +14,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.core.password_fields import JSON_PART, WHOLE, hide_members, password_names
+from flowfabric.core.password_fields import BY_POSITION, JSON_PART, WHOLE, hide_members, password_names
 from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.core.question_texts import CHANGED_TO, DIGEST_IS
 from flowfabric.errors import InvalidInput
@@ -53,6 +54,26 @@ def masked_answer(payload: bytes, names: frozenset[str]) -> bytes:
     if not names or b'"arguments"' not in payload:
         return payload
     return hide_members(payload.decode(errors=_LOSSLESS), _members(names)).encode(errors=_LOSSLESS)
+
+
+def masked_result(result: bytes, names: frozenset[str]) -> bytes:
+    r"""Return a step's result without the secrets of a call that it proposes, as a model's response does.
+
+    >>> masked_result(rb'{"args":"{\"pin\":\"12\"}"}', frozenset({"pin"})).decode()
+    '{"args":"{\\"pin\\":\\"***\\"}"}'
+    """
+
+    def masked_string(part: re.Match[str]) -> str:
+        if (part["string"] or "").lstrip('" ').startswith("{"):
+            with suppress(ValueError):
+                if (hidden := hide_members(text := json.loads(part["string"]), members)) != text:
+                    return json.dumps(hidden) + (part["colon"] or "")
+        return part[0]
+
+    if not (members := names - {WHOLE, BY_POSITION}):
+        return result
+    shown = JSON_PART.sub(masked_string, hide_members(result.decode(errors=_LOSSLESS), members))
+    return shown.encode(errors=_LOSSLESS)
 
 
 def masked_question(question: Question, answer_schema: str) -> Question:
@@ -127,7 +148,18 @@ def _former_index(index: int, given: list[Any], shown: list[Any]) -> int | None:
         return index
     if (count := shown.count(item)) or not is_in_range:
         return shown.index(item) if count == 1 else None
-    return index if len(shown) == len(given) and shown[index] not in given else None
+    if len(shown) != len(given) or shown[index] in given:
+        return None
+    # An edited item is the one at its place if no other has changed, or if it resembles that one most.
+    likeness = [_equal_fields(item, former) for former in shown]
+    is_likest = likeness[index] > max(likeness[:index] + likeness[index + 1 :], default=0)
+    return index if is_likest or sum(map(operator.ne, given, shown, strict=True)) == 1 else None
+
+
+def _equal_fields(item: Any, other: Any) -> int:
+    if not (isinstance(item, dict) and isinstance(other, dict)):
+        return 0
+    return sum(name in other and other[name] == value for name, value in item.items())
 
 
 @lru_cache(maxsize=256)

@@ -13,8 +13,9 @@ from flowfabric.contracts.journal import JournalEntry, JournalPage
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.questions import QuestionInfo, QuestionsPage
 from flowfabric.contracts.signals import ObservedSignals
+from flowfabric.contracts.steps import RecordedStep, RecordedSteps
 from flowfabric.core import indexes
-from flowfabric.core.call_secrets import masked_answer, masked_text, secret_names
+from flowfabric.core.call_secrets import masked_answer, masked_result, masked_text, secret_names
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.core.records import Execution, Waitpoint
 from flowfabric.engine.operations.lists import load_all, load_one, members
@@ -27,8 +28,9 @@ _PARTS: Final[dict[type, tuple[str, ...]]] = {
     JournalPage: ("entries",),
     ListSignalsPage: ("signals",),
     ObservedSignals: ("signals",),
+    RecordedSteps: ("steps",),
 }
-"""The outcomes with one run's journal entries or signals, and the fields that have them."""
+"""The outcomes with one run's journal entries, steps or signals, and the fields that have them."""
 _WITH_ARGUMENTS: Final = (Role.QUESTION, Role.ARGUMENTS)
 
 
@@ -64,8 +66,8 @@ def _may_show_a_call(part: Any) -> bool:
     if isinstance(part, Sequence):
         return any(map(_may_show_a_call, part))
     if isinstance(part, JournalEntry):
-        return role_of(part) in _WITH_ARGUMENTS or _may_show_a_call(part.signals)
-    return b'"arguments"' in (part.payload or b"")
+        return role_of(part) in (*_WITH_ARGUMENTS, Role.STEP) or _may_show_a_call(part.signals)
+    return isinstance(part, RecordedStep) or b'"arguments"' in (part.payload or b"")
 
 
 async def _names_in_run(engine: Engine, execution_id: str) -> frozenset[str]:
@@ -80,22 +82,31 @@ async def _names_in_run(engine: Engine, execution_id: str) -> frozenset[str]:
 
 
 def _masked(part: Any, names: frozenset[str]) -> Any:
-    """Mask a journal entry, a signal, or a tuple of either."""
+    """Mask a journal entry, a step, a signal, or a tuple of them."""
     if isinstance(part, Sequence):
         return tuple(_masked(item, names) for item in part)
+    if isinstance(part, RecordedStep):
+        return replace(part, result=masked_result(part.result, names))
     if not isinstance(part, JournalEntry):
         return replace(part, payload=part.payload and masked_answer(part.payload, names))
-    if (role := role_of(part)) in _WITH_ARGUMENTS:
+    if (role := role_of(part)) in (*_WITH_ARGUMENTS, Role.STEP):
         # A worker written in another language may record any bytes.
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
             data, encoding = msgspec.msgpack.decode(part.value or b"", type=tuple[bytes, str])
-            stored = msgspec.json.decode(data) if role is Role.QUESTION else data.decode()
-            if (shown := _masked_texts(stored, names)) != stored:
-                data = msgspec.json.encode(shown) if role is Role.QUESTION else shown.encode()
-                return replace(part, value=msgspec.msgpack.encode((data, encoding)))
+            if (shown := _masked_value(data, role, names)) != data:
+                return replace(part, value=msgspec.msgpack.encode((shown, encoding)))
     if (signals := _masked(part.signals, names)) == part.signals:
         return part
     return replace(part, signals=signals, value=msgspec.msgpack.encode(signals))  # A wait has them twice.
+
+
+def _masked_value(data: bytes, role: Role, names: frozenset[str]) -> bytes:
+    if role is Role.STEP:
+        return masked_result(data, names)
+    if role is Role.ARGUMENTS:
+        return masked_text(data.decode(), names).encode()
+    stored = msgspec.json.decode(data)
+    return data if (shown := _masked_texts(stored, names)) == stored else msgspec.json.encode(shown)
 
 
 def _masked_texts(value: Any, names: frozenset[str]) -> Any:

@@ -8,7 +8,7 @@ from flowfabric.contracts.logs import LogRecord, ReadLogsArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import AttemptLifecycle
-from flowfabric.core.call_secrets import masked_answer, masked_text
+from flowfabric.core.call_secrets import masked_answer, masked_result, masked_text
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.journal.roles import Role, call_digest, role_of
 from flowfabric.core.records import Execution, JournalRecord, Signal
@@ -116,7 +116,7 @@ async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
         entry = item.source if isinstance(item.source, JournalRecord) else None
         role = None if entry is None else role_of(entry)
         if role in _WITH_RESULT and (value := value_of(entry)) != b"null":
-            selection.values.append(("Result", value))
+            selection.values.append(("Result", value and masked_result(value, _hidden_names(request, story))))
         elif entry is not None and entry.process is not None:
             usages.append(str(entry.process))
         spans = item_spans(story, item)[:1]
@@ -141,8 +141,12 @@ async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
     return selection
 
 
+def _hidden_names(request: PageRequest, story: Story) -> frozenset[str]:
+    return frozenset() if request.principal.may(TOKEN_VIEWER_ROLES) else story.secret_names
+
+
 async def _add_answers(request: PageRequest, selection: Selection, story: Story, wait: Wait) -> None:
-    names = frozenset() if request.principal.may(TOKEN_VIEWER_ROLES) else story.secret_names
+    names = _hidden_names(request, story)
     if wait.proposed:
         selection.values.append(("Arguments as first asked", masked_text(wait.proposed, names).encode()))
     answers = wait.answers[-ANSWERS_SHOWN:]
