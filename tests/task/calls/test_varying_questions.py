@@ -179,6 +179,18 @@ async def test_steps_after_the_answer_do_not_excuse_a_moving_amount(bank, is_dep
     assert ((await run.wait()).public_state, bank.paid) == ("cancelled", ["undone"])
 
 
+@pytest.mark.central
+@pytest.mark.parametrize(("amount", "is_held"), [(300, True), ("100.00 euros for order 7", False)])
+async def test_a_deployment_may_reword_an_answered_question_but_not_replace_its_amount(bank, amount, is_held):
+    bank.rates = itertools.repeat(100)
+    await bank.start(after_a_sleep)
+    await bank.answer(2)
+    bank.rates = itertools.repeat(amount)
+    await bank.deploy(bank.moving)
+    await bank.sim.advance(3_600)
+    assert (await bank.is_held(), bank.paid) == (is_held, [] if is_held else [amount])
+
+
 async def test_a_deployment_does_not_pass_off_the_held_question_as_reworded(bank):
     run = await acted_on(bank, is_deployed=False)
     bank.rates = itertools.repeat(900)

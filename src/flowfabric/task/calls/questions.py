@@ -11,11 +11,12 @@ changed question is not asked again in these cases:
 - Steps were recorded after the answer, and a deployment has reworded the text. A rewording qualifies only
   within the same attempt, or if the question belongs to an earlier loop iteration.
 
-Only a rewording keeps its answer. In the other cases, the run is held back when it gets the answer.
+Only a rewording that replaces no number keeps its answer. Otherwise the run is held back when it gets it.
 """
 
 import hashlib
 import logging
+import re
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any, Final
@@ -55,6 +56,7 @@ Without a limit, workers that run different releases could keep replacing each o
 """
 RELEASES_MAX: Final = 8
 """The maximum number of code releases that the journal records as having asked the same question."""
+_SEPARATORS: Final = re.compile(r"(?<=\d)[.,](?=\d{3}\b)|(?<=\d)[.,]00?\b")
 
 
 class Subject(Enum):
@@ -232,7 +234,10 @@ class Question:
         """Hold the run back if the answer that it is about to use was given to another question."""
         if self._is_reworded or self._journal.compensations.replaying() or not self._needs_new_answer:
             return
-        problem = f"the question {self._name!r} differs from the one that was answered, and keeps changing"
+        problem = (
+            f"the question {self._name!r} differs from the one that was answered: it keeps changing, or has "
+            "another number"
+        )
         remedy = Rule.DETERMINISM.advice(
             "Build its text and choices only from the handler's input and the results of steps"
         )
@@ -289,7 +294,8 @@ class Question:
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
             may_stand = not is_guarded if last.is_volatile else is_reworded
             if is_bound or (may_stand and has_steps_since(self._journal, call, answer)):
-                await self._reword(needs_proof=is_guarded and is_new_code)
+                if not (is_guarded and _replaces_a_number(last.text, proposed.text)):
+                    await self._reword(needs_proof=is_guarded and is_new_code)
                 return False
         # New code may be the repair of a run that is held back, so it is not subject to the limit.
         return not is_same_attempt or last.changes < CHANGES_MAX or (is_guarded and is_new_code)
@@ -354,6 +360,16 @@ def has_steps_since(journal: Journal, call: JournalCall, answer: JournalEntry) -
         if not below or not (is_concurrent or is_in_step(below)):
             return True
     return False
+
+
+def _replaces_a_number(shown: str, text: str) -> bool:
+    """Return whether a text has another number in place of one that was shown. Separators do not count.
+
+    >>> [_replaces_a_number("Pay 1000?", text) for text in ("Pay 3000?", "Pay 1,000.00 for 7?", "Pay?")]
+    [True, False, False]
+    """
+    old, new = ({*re.findall(r"\d+", _SEPARATORS.sub("", one))} for one in (shown, text))
+    return bool(old - new and new - old)
 
 
 def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]:
