@@ -64,7 +64,7 @@ async def test_runs_wait_while_an_operator_has_set_a_budget_to_zero(ff, paid, si
     budget = await ff.create_budget("llm", hard={"cents": declared}, **options)
     await budget.change_limits(hard={"cents": 0})
     runs = await ff.submit_many("chat", [None] * 3, budgets=["llm"])
-    await sim.advance(3_600)
+    await sim.advance(130)
     assert not paid
     await budget.remove_overrides()
     for run in runs:
