@@ -109,6 +109,8 @@ class UsageSettled(Outcome, tag="Settled"):
 
     has_window: bool = False
     """After a partial settlement, whether the budget has ``per``."""
+    settled: AmountByDimension = msgspec.field(default_factory=dict)
+    """After a partial settlement, all that is missing from the reservation, if that is still open."""
 
 
 SettleUsageResult: TypeAlias = UsageSettled
@@ -128,6 +130,11 @@ class SettleUsageArgs(Command[SettleUsageResult]):
     """See ``ReserveUsageArgs``."""
     is_partial: bool = False
     """With a budget, settle reserved amounts up to the running total ``spent``. The rest stays open."""
+    joins: OptionalName = ""
+    """With a budget, settle nothing, but move the amounts to the open reservation with this id, if any.
+
+    They replace amounts that it has settled in part, and so count again when it is settled.
+    """
 
 
 RecordCostResult: TypeAlias = UsageCounted | OverLimit

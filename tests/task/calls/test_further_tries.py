@@ -138,3 +138,92 @@ async def test_a_budget_that_denies_refuses_the_try(ff, sim):
     with pytest.raises(errors.RunFailed, match="no room for 1 more requests"):
         await finish(ff, translate, 1)
     assert len(provider.times) == 2
+
+
+async def single_requests(ff, provider, runs):
+    """Submit runs that take any room that the budget has left."""
+
+    async def ask(task, number):
+        async with task.reserve(requests=1):
+            provider.times.append(provider.sim.now.timestamp())
+
+    @ff.handler(budgets=["model"])
+    async def single(task: Task, number: int):
+        await task.step("ask", ask, task, number)
+
+    return await ff.submit_many(single, list(range(runs)))
+
+
+@pytest.mark.parametrize("failing", [(0,), (1,), (0, 1, 5)])
+@pytest.mark.parametrize("shape", ["in turn", "two at a time", "all begun"])
+async def test_the_steps_after_a_further_try_keep_their_room(ff, sim, shape, failing):
+    provider = Provider(sim, lambda page: page in failing)
+    budget = await ff.create_budget("model", hard={"requests": 20}, per=60)
+
+    async def ask(task, page):
+        if shape == "all begun":
+            await task.sleep(15 * page)
+        provider.ask(page)
+
+    async def translate(task, page):
+        await task.with_options(retries=1, backoff=1).step("ask", ask, task, page)
+        await task.sleep(15)
+
+    @ff.handler(budgets=["model"])
+    async def book(task: Task):
+        at_once = {"in turn": 1, "two at a time": 2, "all begun": 10}[shape]
+        async with task.reserve(requests=10):
+            await task.map(lambda page: translate(task, page), range(10), concurrency=at_once)
+
+    run = await ff.submit(book)
+    await sim.advance(5)
+    for one in [run, *await single_requests(ff, provider, 60)]:
+        await one.result()
+    assert provider.peak <= 20
+    await sim.advance(70)
+    status = await budget.status()
+    assert not any((*status.usage.values(), *status.reserved.values()))
+
+
+async def test_a_step_may_send_all_requests_although_another_has_prepared_them(ff, sim):
+    provider = Provider(sim, lambda _: 1, requests=4)
+    await ff.create_budget("model", hard={"requests": 6}, per=60)
+
+    @ff.handler(budgets=["model"])
+    async def translate(task: Task, number: int):
+        async with task.reserve(requests=4):
+            await task.step("prepare", str, number)
+            await task.with_options(retries=1, backoff=1).step("ask", provider.ask, number)
+
+    await finish(ff, translate, 1)
+    assert (provider.peak, len(provider.times)) == (4, 8)
+
+
+@pytest.mark.parametrize("limit", [6, 12, 14])
+@pytest.mark.parametrize("steps", [2, 6])
+async def test_blocks_whose_steps_all_fail_together_do_not_wait_for_each_other(ff, sim, steps, limit):
+    provider = Provider(sim, lambda _: 1, requests=6 // steps)
+    await ff.create_budget("model", hard={"requests": limit}, per=60)
+
+    @ff.handler(budgets=["model"])
+    async def translate(task: Task, number: int):
+        retrying = task.with_options(retries=1, backoff=1)
+        async with task.reserve(requests=6):
+            await task.gather(*(retrying.step("ask", provider.ask, (number, page)) for page in range(steps)))
+
+    await finish(ff, translate, 3)
+    assert provider.peak <= limit
+
+
+async def test_blocks_that_wait_for_several_tries_are_not_refused(ff, sim):
+    provider = Provider(sim, lambda call: call[1] != 1)
+    await ff.create_budget("model", hard={"requests": 6}, per=60)
+
+    @ff.handler(budgets=["model"])
+    async def translate(task: Task, number: int):
+        retrying = task.with_options(retries=1, backoff=1)
+        async with task.reserve(requests=3):
+            await task.gather(*(retrying.step("ask", provider.ask, (number, page)) for page in range(3)))
+
+    await finish(ff, translate, 6)
+    assert (provider.peak, len(provider.times)) == (6, 30)

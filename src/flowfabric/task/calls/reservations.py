@@ -110,6 +110,10 @@ class ReserveBlock:
         """The reserved amounts on which running paid calls inside the block rely."""
         self._spent_requests: Counter[str] = Counter()
         """For each reservation's id, the requests that ``spend_requests`` has taken out of it."""
+        self._short_steps: dict[str, int] = {}
+        """The steps whose next try waits for requests, each with its share; see ``further_tries``."""
+        self._spare = self._refilled_at = 0
+        """The requests that the latest refill has reserved for other steps' failed tries, and its time."""
         self.at_work = ExitStack()
         """Marks the handler as busy from ``open`` until the block has been left."""
 
@@ -277,13 +281,13 @@ class ReserveBlock:
         await self._record(reservation_id=self.reservation_id, step=step, counted=self._counted)
         self._begun[step] = self._runtime.claim.attempt_index
 
-    async def spend_requests(self, total: int) -> list[str]:
-        """Settle reserved requests ahead of the block's end, and return the ids of its budgets with ``per``.
+    async def spend_requests(self, total: int) -> dict[str, int]:
+        """Settle reserved requests ahead of the block's end. Return the totals by budget, if it has ``per``.
 
         A request cannot expire while it is reserved. So if blocks kept their used requests while they wait
         for further ones, they would wait for each other.
         """
-        runtime, reservation_id, windows = self._runtime, self.reservation_id, []
+        runtime, reservation_id, windows = self._runtime, self.reservation_id, {}
         for budget_id in filter(None, self._accounts if reservation_id else ()):
             command = SettleUsageArgs(
                 execution_id=runtime.execution_id,
@@ -292,8 +296,8 @@ class ReserveBlock:
                 budget_id=budget_id,
                 is_partial=True,
             )
-            if (await runtime.leased.execute(command)).has_window:
-                windows.append(budget_id)
+            if (outcome := await runtime.leased.execute(command)).has_window:
+                windows[budget_id] = outcome.settled.get(REQUESTS, 0)
         self._spent_requests[reservation_id] = max(self._spent_requests[reservation_id], total)
         return windows
 

@@ -214,7 +214,8 @@ class Tries:
             await self._check_deadline(deadline_ms, function)
         if not (enclosing_reservations.get() and self._call.is_step):
             return try_once
-        if not (rooms := await reserve_try(self._runtime, self._call.key, is_further=self._failed > 0)):
+        failed_at = self._latest.recorded_at if self._failed and self._latest else None
+        if not (rooms := await reserve_try(self._runtime, self._call.key, failed_at=failed_at)):
             return try_once
         if deadline_ms is not None:
             await self._check_deadline(deadline_ms, function)

@@ -205,9 +205,11 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
             raise errors.BudgetNotFound(budget_id=args.budget_id)
         budget = budget_of(work, spender, args.budget_id)
     reservation = _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id)
-    if args.is_partial:
-        _settle_part(work, budget, args, reservation)
-        return UsageSettled(has_window=bool(budget.per_ms))
+    if args.is_partial or args.joins:
+        (_join if args.joins else _settle_part)(work, budget, args, reservation)
+        left = _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id)
+        settled = {} if left is None or left.has_lapsed else dict(+Counter(left.settled))
+        return UsageSettled(has_window=bool(budget.per_ms), settled=settled)
     if reservation is None:
         return UsageSettled()
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
@@ -301,6 +303,20 @@ def _settle_part(
         warn_of_soft_limits(work, budget, args.execution_id, usage, before)
         date_settled_usage(work, budget, usage)
         _wake_refused(work, budget, usage)
+
+
+def _join(work: Work, budget: Budget, args: SettleUsageArgs, reservation: UsageReservation | None) -> None:
+    """Move an open reservation's amounts to another. The usage and its reserved part stay the same."""
+    target = _find_reservation(_current_ledger(work, budget, args.execution_id), args.joins)
+    if reservation is None or target is None or reservation.has_lapsed or target.has_lapsed:
+        return
+    ledger, part = ledger_of(work, budget, args.execution_id), reservation.amounts
+    joined = replace(target, amounts=added(target.amounts, part), settled=net(target.settled, negated(part)))
+    ledger.reservations = tuple(joined if one == target else one for one in ledger.reservations)
+    _remove_reservation(ledger, reservation)
+    if target.waiter_ids:
+        usage = work.edit(get_usage(work, budget))
+        usage.stalled = net(usage.stalled, part)
 
 
 def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare | BudgetUsage:
