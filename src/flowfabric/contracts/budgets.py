@@ -221,6 +221,8 @@ class BudgetHeld(Outcome, tag="Held"):
 
     held_until: TimestampMs
     """The end of the hold, or 0 if the budget was left alone."""
+    is_unrelated: bool = False
+    """Whether the budget has none of the refused request's ``dimensions``."""
 
 
 class HoldBudgetArgs(Command[BudgetHeld]):
@@ -237,6 +239,11 @@ class HoldBudgetArgs(Command[BudgetHeld]):
     """
     is_requested: bool = True
     """Whether the provider has asked for the pause. Otherwise only a budget whose calls wait is held."""
+    dimensions: Annotated[tuple[Name, ...], Meta(max_length=DIMENSIONS_MAX + 2)] | None = None
+    """The dimensions in which the refused request counts, if they are known.
+
+    A budget that has none of them is held only for a requested pause, and is not paced.
+    """
 
 
 class BudgetStatus(Value):

@@ -405,3 +405,32 @@ async def test_a_fallback_model_holds_no_budget_for_an_exhausted_quota(ff, sim, 
 
     await (await ff.submit(chat)).result()
     assert bool((await budget.status()).held_until) == is_held
+
+
+@pytest.mark.parametrize(("reply", "sent"), [(refusal(), 1), (pause(2), 6)], ids=["unnamed", "named"])
+async def test_a_429_is_not_free_and_paces_nothing_where_its_request_counts_nothing(ff, sim, reply, sent):
+    site, model = Provider(sim, *[reply] * 9), Provider(sim)
+    await ff.create_budget("tokens", hard={"tokens": 6_000}, per=60)
+
+    @ff.handler(budgets=["tokens"])
+    async def chat(task: Task) -> int:
+        status = (await site.client(task).get(URL)).status_code
+        for _ in range(2):
+            await model.client(task, reserve={"tokens": 1_000}).post(CHAT)
+        return status
+
+    assert (await (await ff.submit(chat)).result(), len(site.sent)) == (429, sent)
+    assert model.sent == [12 if sent > 1 else 0] * 2
+
+
+@pytest.mark.parametrize("sdk", ["openai", "anthropic"])
+@pytest.mark.parametrize("layers", ["client", "agent"])
+async def test_a_request_to_a_model_counts_in_a_budget_of_tokens_without_reserving(ff, sim, layers, sdk):
+    provider = Provider(sim, *[refusal()] * 4)
+    await ff.create_budget("tokens", hard={"tokens": 6_000}, per=60)
+
+    @ff.handler(budgets=["tokens"])
+    async def chat(task: Task):
+        await ask(task, provider, sdk, layers)
+
+    assert await state_of(await ff.submit(chat)) == "completed"

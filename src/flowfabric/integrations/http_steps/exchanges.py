@@ -27,7 +27,13 @@ from flowfabric.integrations.http_steps.credentials import (
     plain_cookies_of,
     routing_cookies_of,
 )
-from flowfabric.integrations.http_steps.formats import Answer, Ending, estimate_tokens, read_answer
+from flowfabric.integrations.http_steps.formats import (
+    Answer,
+    Ending,
+    asks_model,
+    estimate_tokens,
+    read_answer,
+)
 from flowfabric.integrations.http_steps.identities import Identity, identity_of, is_account, traits_of
 from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
 from flowfabric.integrations.http_steps.old_identities import old_identity_of
@@ -297,7 +303,9 @@ class Exchange:
         refusal = response if body is None else self._build(head_of(response, self._identity.address), body)
         now = await paid.now()
         has_held = response.status_code == HTTPStatus.TOO_MANY_REQUESTS and await paid.hold_budgets(
-            requested_pause_ms(refusal, now), is_permanent=is_permanent(refusal)
+            requested_pause_ms(refusal, now),
+            is_permanent=is_permanent(refusal),
+            asks_model=asks_model(self._request.method, self._request.url.path),
         )
         if self._run.has_old_journal or not self._may_resend(response):
             return None

@@ -96,6 +96,11 @@ class Answer(msgspec.Struct, frozen=True):
     estimated_tokens: int = 0
 
 
+def asks_model(method: str, path: str) -> bool:
+    """Return whether a request is known to ask a model, before it has an answer."""
+    return method == "POST" and (path.endswith("/v1/messages") or _PROVIDER_PATH.search(path) is not None)
+
+
 def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answer:
     """Read the decoded body of a response with a 2xx status. This never raises; ``path`` has no query."""
     method, path, body = method.upper(), path.rstrip("/"), framing.without_bom(body)

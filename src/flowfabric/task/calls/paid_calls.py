@@ -115,15 +115,20 @@ class PaidCall(ReserveBlock):
         """State how many requests the call has sent. Each counts the amount that was reserved for one."""
         self.settle({REQUESTS: requests * self._amounts[REQUESTS]})
 
-    async def hold_budgets(self, pause_ms: float | None, *, is_permanent: bool) -> bool:
-        """Hold the call's budgets that have ``per`` after a 429, and return whether any is held.
+    async def hold_budgets(
+        self, pause_ms: float | None, *, is_permanent: bool, asks_model: bool = True
+    ) -> bool:
+        """Hold the call's budgets with ``per`` after a 429, and return whether it counts in one that is held.
 
-        Without a requested pause the hold is brief, and there is none for a permanent error or for a call
-        that reserves nothing. This never fails.
+        Without a requested pause the hold is brief, and there is none for a permanent error or where the call
+        counts nothing. A call that asks a model counts tokens even if it reserves none. This never fails.
         """
         if not pause_ms and (is_permanent or not any(self._amounts.values())):
             return False
         leased, has_held = self._runtime.leased, False
+        dimensions = {name for name, amount in self._amounts.items() if amount}
+        if asks_model or any(isinstance(block, PaidCall) for block in self._around):
+            dimensions.add("tokens")
         # Each hold is sent once: after an outage it would be out of date, and the next 429 repeats it.
         for budget_id in filter(None, self._accounts):
             hold = HoldBudgetArgs(
@@ -132,9 +137,11 @@ class PaidCall(ReserveBlock):
                 reason="the provider responded with status 429",
                 execution_id=self._runtime.execution_id,
                 is_requested=bool(pause_ms),
+                dimensions=tuple(sorted(dimensions)),
             )
             try:
-                has_held |= bool((await leased.engine.execute(hold, namespace=leased.namespace)).held_until)
+                held = await leased.engine.execute(hold, namespace=leased.namespace)
+                has_held |= bool(held.held_until) and not held.is_unrelated
             except Exception as error:  # noqa: BLE001 - the response must not be lost
                 log.warning("A budget of %s could not be held: %s", self._name, summary(error))
         return has_held

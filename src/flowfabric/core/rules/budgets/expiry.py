@@ -74,8 +74,10 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
         budget = get_budget(work, args.budget_id)
     else:
         budget = budget_of(work, work.execution(args.execution_id, unchecked=True), args.budget_id)
-        if not (budget.per_ms and (args.is_requested or budget.on_hard_limit is OnHardLimit.PAUSE)):
-            return BudgetHeld(held_until=0)
+    is_unrelated = args.dimensions is not None and budget.hard_limits.keys().isdisjoint(args.dimensions)
+    would_wait = budget.on_hard_limit is OnHardLimit.PAUSE and not is_unrelated
+    if args.execution_id is not None and not (budget.per_ms and (args.is_requested or would_wait)):
+        return BudgetHeld(held_until=0)
     if not budget.per_ms:
         rule_text = "a budget with per, because only that kind is held; to stop its runs, pause their lane"
         raise errors.InvalidInput(field="budget", value=budget.name or budget.budget_id, rule=rule_text)
@@ -83,8 +85,10 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
     if until > (earlier or work.now):
         budget = work.edit(budget)
         budget.held_until = until
-        begin_pacing(budget, work.edit(get_usage(work, budget)), work.now)
+        usage = work.edit(get_usage(work, budget))
+        if not is_unrelated:
+            begin_pacing(budget, usage, work.now)
         schedule_wake(budget, min(until, budget.waking_at or until))
         if earlier is None:
             log_budget_action(work, budget, "budget_held", until=until, reason=args.reason)
-    return BudgetHeld(held_until=max(until, earlier or 0))
+    return BudgetHeld(held_until=max(until, earlier or 0), is_unrelated=is_unrelated)
