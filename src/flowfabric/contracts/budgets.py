@@ -244,6 +244,8 @@ class HoldBudgetArgs(Command[BudgetHeld]):
 
     A budget that has none of them is held only for a requested pause, and is not paced.
     """
+    host: OptionalName = ""
+    """A digest of the host that has refused the request. Reservations for other hosts then pass the hold."""
 
 
 class BudgetStatus(Value):

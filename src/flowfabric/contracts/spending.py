@@ -102,6 +102,8 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     """Whether the caller waits on its worker, where it is in no queue. The budget then keeps room for it."""
     if_limited: AmountByDimension = msgspec.field(default_factory=dict)
     """Without a budget, further amounts that count only if the execution or an ancestor limits them."""
+    host: OptionalName = ""
+    """A digest of the host that the call goes to, if it is known; see ``HoldBudgetArgs``."""
 
 
 class UsageSettled(Outcome, tag="Settled"):

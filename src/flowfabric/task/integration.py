@@ -93,9 +93,9 @@ class Integration:
         instance: T = instances[cls]
         return instance
 
-    def paid_call(self, name: str, reserve: Mapping[str, int] | None) -> PaidCall:
+    def paid_call(self, name: str, reserve: Mapping[str, int] | None, host: str = "") -> PaidCall:
         """Return the meter for one paid call, to be entered inside the call's step."""
-        return PaidCall(self._runtime, name, reserve)
+        return PaidCall(self._runtime, name, reserve, host)
 
     def text_frames(self, frame_type: str, correlation_id: str | None) -> TextFrames:
         """Return a writer that stores text as frames, without waiting for the store after each piece."""

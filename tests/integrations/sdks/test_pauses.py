@@ -434,3 +434,47 @@ async def test_a_request_to_a_model_counts_in_a_budget_of_tokens_without_reservi
         await ask(task, provider, sdk, layers)
 
     assert await state_of(await ff.submit(chat)) == "completed"
+
+
+# A fallback to another host
+
+
+def with_fallback(ff, first, second, requests=1, **options):
+    @ff.handler(budgets=["models"], **options)
+    async def chat(task: Task, _number: int = 0):
+        if (await first.client(task).post(CHAT)).is_error:
+            for _ in range(requests):
+                await second.client(task).post("http://other.test/v1/chat/completions")
+                await task.sleep(1)
+
+    return chat
+
+
+@everywhere
+@pytest.mark.parametrize(("reply", "deadline"), [(pause(60), 30), (pause(900), None)])
+async def test_a_fallback_to_another_host_does_not_wait_for_the_hold(ff, sim, reply, deadline):
+    first, second = Provider(sim, reply), Provider(sim)
+    budget = await ff.create_budget("models", hard={"requests": 9}, per=60)
+    run = await ff.submit(with_fallback(ff, first, second, 2, deadline=deadline))
+    assert (await state_of(run), second.sent) == ("completed", [0, 1])
+    status = await budget.status()
+    assert (status.usage, bool(status.held_until)) == ({"requests": 3}, True)
+
+
+async def test_a_fallback_to_another_host_keeps_the_limit(ff, sim):
+    first, second = Provider(sim, pause(900)), Provider(sim)
+    await ff.create_budget("models", hard={"requests": 2}, per=60)
+    await ff.submit(with_fallback(ff, first, second, 2))
+    await sim.advance(59)
+    assert second.sent == [0]
+
+
+@pytest.mark.parametrize("holder", ["operator", "second host"])
+async def test_a_shorter_hold_applies_to_the_fallback_too(ff, sim, budget, holder):
+    first, second = Provider(sim, pause(900)), Provider(sim, *[pause(2)] * (holder != "operator"))
+    await ff.submit(with_fallback(ff, first, second, 2))
+    await sim.advance(0.5)
+    if holder == "operator":
+        await budget.hold(20)
+    await sim.advance(10)
+    assert second.sent == [0]

@@ -81,6 +81,8 @@ class Budget(Record):
     """
     held_until: int | None = None
     """The end of the latest hold, which may have passed."""
+    held_hosts: tuple[str, ...] = ()
+    """Digests of the hosts to which that hold and its pacing apply. If empty, they apply to all."""
 
     @property
     def per_ms(self) -> int:

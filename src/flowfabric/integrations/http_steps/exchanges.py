@@ -256,7 +256,7 @@ class Exchange:
         """Send the request under a reservation, and return the response if it is complete and no error."""
         library, request = self._library, self._request
         reserve = reservation_for(self._run, request, self._settings.reserve)
-        async with self._run.paid_call(self._identity.label, reserve) as paid:
+        async with self._run.paid_call(self._identity.label, reserve, request.url.netloc.decode()) as paid:
             broken = None
             try:
                 await self._receive_until_closed(transfer)

@@ -22,6 +22,7 @@ from flowfabric import errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.budgets import HoldBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
+from flowfabric.core.filters import digest
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.calls.backoff import BRIEF_PAUSE_MS, bounded
@@ -52,15 +53,18 @@ class PaidCall(ReserveBlock):
         runtime: the handler run.
         name: the call's name in warnings.
         reserve: the amounts to reserve, or None.
+        host: the host and port that the call goes to, if they are known.
 
     Raises:
         InvalidInput: an amount is invalid.
         BudgetExceeded: on entering, if the amounts do not fit.
     """
 
-    def __init__(self, runtime: Runtime, name: str, reserve: Mapping[str, int] | None) -> None:
+    def __init__(
+        self, runtime: Runtime, name: str, reserve: Mapping[str, int] | None, host: str = ""
+    ) -> None:
         super().__init__(runtime, None, dict(reserve or NO_RESERVATION))
-        self._name = name
+        self._name, self._host = name, host and digest(host)
         self._given, self._amounts = self._amounts, {REQUESTS: 1} | self._amounts
         self._names_requests = REQUESTS in self._given
         self._around: list[ReserveBlock] = []
@@ -138,6 +142,7 @@ class PaidCall(ReserveBlock):
                 execution_id=self._runtime.execution_id,
                 is_requested=bool(pause_ms),
                 dimensions=tuple(sorted(dimensions)),
+                host=self._host,
             )
             try:
                 held = await leased.engine.execute(hold, namespace=leased.namespace)

@@ -86,6 +86,9 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class ReserveBlock:
     """One ``task.reserve`` block, and its reservation in the budgets."""
 
+    _host = ""
+    """See ``ReserveUsageArgs``."""
+
     def __init__(self, runtime: Runtime, budget: str | None, amounts: Amounts) -> None:
         if not checked_amounts(amounts, "amounts"):
             raise refusal("amounts", amounts, "at least one, as in reserve(tokens=4_000)")
@@ -469,6 +472,7 @@ class ReserveBlock:
                         block_id=self.block_id,
                         enclosing_block_ids=tuple(one for one in open_block_ids() if one != self.block_id),
                         keeps_worker=self._has_stayed or runtime.spending.must_stay(current_tries()),
+                        host=self._host,
                     )
                     sending = asyncio.create_task(runtime.leased.execute(command), name="flowfabric reserve")
                     # The `gather` keeps asyncio from logging a refusal that follows a cancellation.

@@ -5,6 +5,7 @@ provider between those two, so the limit holds in every window that the provider
 """
 
 from collections import Counter
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import BudgetHeld, HoldBudgetArgs, OnHardLimit
@@ -25,9 +26,12 @@ from flowfabric.core.rules.budgets.manage import (
     schedule_wake,
     usage_keys,
 )
-from flowfabric.core.rules.budgets.pacing import begin_pacing
+from flowfabric.core.rules.budgets.pacing import begin_pacing, pacing_of
 from flowfabric.core.rules.budgets.usage import added, charge, ledger_of, negated
 lazy from flowfabric.core.work import Work
+
+HELD_HOSTS_MAX: Final = 8
+"""The number of hosts that a hold names. With more, it applies to all."""
 
 
 @rule(
@@ -82,6 +86,13 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
         rule_text = "a budget with per, because only that kind is held; to stop its runs, pause their lane"
         raise errors.InvalidInput(field="budget", value=budget.name or budget.budget_id, rule=rule_text)
     earlier, until = budget.hold_end(work.now), work.now + min(args.duration_ms, BUDGET_HOLD_MS_MAX)
+    hosts = {args.host}
+    if earlier or pacing_of(budget, get_usage(work, budget), work.now):
+        hosts.update(budget.held_hosts or [""])
+    held_hosts = () if "" in hosts or len(hosts) > HELD_HOSTS_MAX else tuple(sorted(hosts))
+    if until > work.now and held_hosts != budget.held_hosts:
+        budget = work.edit(budget)
+        budget.held_hosts = held_hosts
     if until > (earlier or work.now):
         budget = work.edit(budget)
         budget.held_until = until

@@ -59,12 +59,16 @@ def live_promises(usage: BudgetUsage, now: int) -> list[RoomPromise]:
 
 def lacking_dimensions(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> list[str]:
     """Return the dimensions in which a reservation cannot be granted now. A hold affects them all."""
-    promises = live_promises(usage, now) if budget.per_ms and not wanted.is_nested else []
-    ahead = _binding_ahead(promises, wanted, now)
-    taken = _taken_with(ahead, usage) if ahead else usage.usage
-    lacking = _lacking(budget, usage, taken, wanted.amounts)
+    lacking = _lacking_room(budget, usage, wanted, now)
     lacking = lacking or [name for name, at in paced_times(budget, usage, wanted, now).items() if at > now]
     return lacking if budget.hold_end(now) is None else lacking or [*budget.hard_limits] or ["any"]
+
+
+def passes_hold(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, host: str, now: int) -> bool:
+    """Return whether a reservation fits, and is for a host to which the hold and its pacing do not apply."""
+    is_other = bool(host and budget.held_hosts) and host not in budget.held_hosts
+    is_delaying = budget.hold_end(now) is not None or pacing_of(budget, usage, now) is not None
+    return is_other and is_delaying and not _lacking_room(budget, usage, wanted, now)
 
 
 def paced_times(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> dict[str, int]:
@@ -366,6 +370,12 @@ def _never_yields(promise: RoomPromise) -> bool:
 def _has_turn(promises: Iterable[RoomPromise], wanted: RoomWanted) -> bool:
     """Return whether an execution has taken a turn when it was woken."""
     return any(one.execution_id == wanted.execution_id and not one.is_waiting for one in promises)
+
+
+def _lacking_room(budget: Budget, usage: BudgetUsage, wanted: RoomWanted, now: int) -> list[str]:
+    promises = live_promises(usage, now) if budget.per_ms and not wanted.is_nested else []
+    ahead = _binding_ahead(promises, wanted, now)
+    return _lacking(budget, usage, _taken_with(ahead, usage) if ahead else usage.usage, wanted.amounts)
 
 
 def _lacking(budget: Budget, usage: BudgetUsage, taken: dict[str, int], amounts: dict[str, int]) -> list[str]:

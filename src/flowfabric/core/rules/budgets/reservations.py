@@ -66,6 +66,7 @@ from flowfabric.core.rules.budgets.promises import (
     lacking_dimensions,
     note_waiter,
     pace_grant,
+    passes_hold,
     return_promise,
     returnable_promise,
     use_promise,
@@ -156,7 +157,8 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         is_returning=execution.has_waited_for_other_budget(budget.budget_id),
     )
     is_spared = spends_for_rollback(execution) and not is_cleanup
-    is_exempt = args.is_forced or is_spared or not (amounts or is_held)
+    is_passing = isinstance(usage, BudgetUsage) and passes_hold(budget, usage, wanted, args.host, work.now)
+    is_exempt = args.is_forced or is_spared or is_passing or not (amounts or is_held)
     if (
         isinstance(usage, BudgetUsage)
         and not is_exempt
@@ -166,7 +168,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         wanted = replace(wanted, is_nested=enclosing.hold_room)
         if (refusal := _refusal(work, budget, usage, wanted, args=args, enclosing=enclosing)) is not None:
             return refusal
-    if isinstance(usage, BudgetUsage) and usage.pacing:
+    if isinstance(usage, BudgetUsage) and usage.pacing and not is_passing:
         pace_grant(budget, usage, wanted, work.now)
     if isinstance(usage, BudgetUsage) and usage.promises and any(amounts.values()):
         reservation = replace(reservation, promise=returnable_promise(usage, args.execution_id, work.now))
