@@ -478,3 +478,17 @@ async def test_a_shorter_hold_applies_to_the_fallback_too(ff, sim, budget, holde
         await budget.hold(20)
     await sim.advance(10)
     assert second.sent == [0]
+
+
+@pytest.mark.parametrize(
+    ("reply", "layers", "last"),
+    [(refusal(), "client", 20), (pause(3), "client", 18), (pause(6), "client", 30), (refusal(), "agent", 20)],
+)
+async def test_free_resends_leave_half_of_the_time_to_the_deadline(ff, sim, budget, *, reply, layers, last):
+    provider = Provider(sim, *[reply] * 50)
+
+    @ff.handler(budgets=["models"], deadline=41)
+    async def chat(task: Task):
+        await ask(task, provider, "openai", layers)
+
+    assert (await state_of(await ff.submit(chat)), provider.sent[-1]) == ("failed", last)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.task.calls.backoff import FREE_MS, QUICK_TRIES, bounded, fits_pause, spaced_ms
+from flowfabric.task.calls.backoff import FREE_MS, QUICK_TRIES, bounded, fits_pause, leaves_half, spaced_ms
 from flowfabric.util.retry_after import is_permanent, requested_pause_ms, retry_after_ms
 
 RESENT_STATUSES: Final = (429, 503)
@@ -52,12 +52,13 @@ def decide(
     if is_permanent(response):
         return Resend(now, stops_sdk=True)
     pause_ms = requested_pause_ms(response, now)
-    is_free = has_held and now - (earlier[0].refused_at if earlier else now) < FREE_MS
-    if is_free:
-        wait_ms = spaced_ms(pause_ms, len(earlier))
-    elif pause_ms is None or _is_exhausted(earlier):
-        return Resend(now, stops_sdk=has_held or pause_ms is not None)
-    else:
+    since, wait_ms = earlier[0].refused_at if earlier else now, spaced_ms(pause_ms, len(earlier))
+    is_late = has_held and not leaves_half(now + wait_ms, since, deadline_at)
+    is_free = has_held and now - since < FREE_MS and not is_late
+    if not is_free:
+        # Near the deadline the free resends count too, or five more would use up the other half.
+        if pause_ms is None or _is_exhausted(earlier) or (is_late and len(earlier) >= RESENDS_MAX):
+            return Resend(now, stops_sdk=has_held or pause_ms is not None)
         wait_ms = bounded(pause_ms)
     if response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
         fits = fits_pause(wait_ms, now, deadline_at)

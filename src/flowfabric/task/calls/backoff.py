@@ -66,6 +66,11 @@ def spaced_ms(pause_ms: float | None, refusals: int) -> int:
     return bounded(max(pause_ms or BRIEF_PAUSE_MS, least_ms))
 
 
+def leaves_half(resend_at: int, refused_since: int, deadline_at: int | None) -> bool:
+    """Return whether a free resend leaves a fallback half of the time since the request's first refusal."""
+    return deadline_at is None or resend_at <= (refused_since + deadline_at) // 2
+
+
 def fits_pause(wait_ms: int, now: int, deadline_at: int | None) -> bool:
     """Return whether a request waits this long after a 429, rather than leave its caller the choice."""
     return wait_ms <= BUDGET_HOLD_MS_MAX and (deadline_at is None or now + wait_ms < deadline_at)

@@ -4,7 +4,8 @@
   leaves no record and does not count towards the retry limit.
 - A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
   outer step. So is its deadline.
-- A try whose 429 has held a budget uses no retry, for an hour after the first such try.
+- A try whose 429 has held a budget uses no retry, for an hour after the first such try, or for half of the
+  time to the run's deadline.
 - A try of a step with ``undo=`` runs in an asyncio task of its own, which the handler cannot cancel.
 
 A step's ``StopIteration`` reaches the handler as a ``RuntimeError``, as from any coroutine. A step with a
@@ -45,7 +46,14 @@ from flowfabric.reruns.branches import Branch, BranchCoroutine, Try, active_bran
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
-from flowfabric.task.calls.backoff import FREE_MS, fits_pause, hint_ms, is_permanent_error, spaced_ms
+from flowfabric.task.calls.backoff import (
+    FREE_MS,
+    fits_pause,
+    hint_ms,
+    is_permanent_error,
+    leaves_half,
+    spaced_ms,
+)
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
 from flowfabric.task.calls.session_writes import FLASK_SQLALCHEMY, TryOnce, refusing_unsaved
@@ -533,8 +541,9 @@ class Tries:
     async def _free_wait_ms(self, error: Exception) -> int | None:
         """Return the wait after a try whose 429 has held a budget, or None if it counts like any failure."""
         now, wait_ms = await self._journal.now(), spaced_ms(self._try.pause_ms, self._free)
-        is_early = now - (self._refused_since or now) < FREE_MS
-        fits = fits_pause(wait_ms, now, self._journal.claim.waits_end_at)
+        since, deadline_at = self._refused_since or now, self._journal.claim.waits_end_at
+        is_early = now - since < FREE_MS and leaves_half(now + wait_ms, since, deadline_at)
+        fits = fits_pause(wait_ms, now, deadline_at)
         return wait_ms if is_early and fits and self._is_retried(error) else None
 
     def _is_retried(self, error: Exception) -> bool:
