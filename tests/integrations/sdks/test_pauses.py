@@ -1,5 +1,6 @@
 """A provider's refusal is read in all its forms, and a 429 that holds a budget uses no retry."""
 
+import gzip
 from datetime import timedelta
 
 import anthropic
@@ -492,3 +493,33 @@ async def test_free_resends_leave_half_of_the_time_to_the_deadline(ff, sim, budg
         await ask(task, provider, "openai", layers)
 
     assert (await state_of(await ff.submit(chat)), provider.sent[-1]) == ("failed", last)
+
+
+@pytest.mark.parametrize("flavour", ["async", "sync"])
+@pytest.mark.parametrize("encoding", ["identity", "gzip"])
+async def test_an_exhausted_quota_is_permanent_although_a_hook_raises(ff, sim, budget, encoding, flavour):
+    body = b'{"error": {"code": "insufficient_quota"}}'
+    stream = httpx2.ByteStream(gzip.compress(body) if encoding == "gzip" else body)
+    provider = Provider(
+        sim, {"status_code": 429, "headers": {"content-encoding": encoding}, "stream": stream}
+    )
+    bodies = []
+
+    def check(response):
+        bodies.append(vars(response).get("_content"))
+        response.raise_for_status()
+
+    async def check_in_loop(response):
+        check(response)
+
+    @ff.handler(budgets=["models"], retries=1)
+    async def chat(task: Task):
+        await provider.client(task, event_hooks={"response": [check_in_loop]}).post(CHAT)
+
+    @ff.handler(budgets=["models"], retries=1)
+    def chat_in_thread(task: SyncTask):
+        provider.client(task, event_hooks={"response": [check]}).post(CHAT)
+
+    run = await ff.submit(chat_in_thread if flavour == "sync" else chat)
+    assert (await state_of(run), provider.sent) == ("failed", [0])
+    assert bodies == [None]  # A body that has been read would be stored with the error, unmasked.

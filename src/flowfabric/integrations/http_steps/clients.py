@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from flowfabric.integrations.http_steps.exchanges import Exchange, Settings
+from flowfabric.integrations.http_steps.resends import RESENT_STATUSES
 from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer
 from flowfabric.reruns.sync.threads import run_in_thread
@@ -80,6 +81,9 @@ class _AsyncClient:
         transfer = _receiving.get() or Transfer(self._steps.library, request)
         with transfer.sending():
             transfer.latest = await super()._send_single_request(request)  # type: ignore[misc]
+        if _hook_may_hide_body(self, transfer.latest):
+            async with aclosing(transfer.latest.stream) as stream:
+                transfer.keep_refusal(b"".join([chunk async for chunk in stream]))
         return transfer.latest
 
 
@@ -118,6 +122,9 @@ class _Client:
         transfer = _receiving.get() or Transfer(self._steps.library, request)
         with transfer.sending():
             transfer.latest = super()._send_single_request(request)  # type: ignore[misc]
+        if _hook_may_hide_body(self, transfer.latest):
+            with closing(transfer.latest.stream) as stream:
+                transfer.keep_refusal(b"".join(stream))
         return transfer.latest
 
 
@@ -151,6 +158,12 @@ class _Stream:
         else:
             with suppress(RuntimeError):  # the loop is closed, so the step has ended
                 self._run.loop.call_soon_threadsafe(self._transfer.stop)
+
+
+def _hook_may_hide_body(client: Any, response: Any) -> bool:
+    """Return whether a hook may raise for a refusal, which closes it before its reason has been read."""
+    is_refusal = response.status_code in RESENT_STATUSES
+    return is_refusal and not response.is_closed and bool(client.event_hooks["response"])
 
 
 @contextmanager

@@ -267,9 +267,13 @@ class Exchange:
                     paid.was_free()
                 if self._as_stream is None or transfer.head is None:
                     paid.has_sent(transfer.sent)
-                    resend = await self._note_refusal(paid, transfer.latest)
+                    resend = await self._note_refusal(
+                        paid, transfer.latest, transfer.refusal and transfer.refusal.content
+                    )
                     if resend is not None and isinstance(error, library.HTTPStatusError):
                         resend.attach_to(error)
+                        if is_permanent(transfer.refusal):  # The error has no body to show it.
+                            error.response.headers[SHOULD_RETRY] = "false"
                     raise
                 broken = error
 

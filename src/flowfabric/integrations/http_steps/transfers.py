@@ -7,7 +7,7 @@ piece should therefore use ``aiter_lines`` or a fixed ``chunk_size``.
 
 import asyncio
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any
 
@@ -26,6 +26,7 @@ class Transfer:
         response: the server's response, or None if there is none yet or it comes from the journal.
         sent: the number of requests that were sent for it, including redirects and those of ``auth``.
         latest: the response to the last of them, even if a hook has raised an exception for it.
+        refusal: a copy of ``latest`` with its body, if it is a refusal for which a hook may raise.
         head: the status and headers for the reader, unless the response is an error.
         receiving: the asyncio task that receives a streamed response.
         step: the request's step, once it has its place in the journal.
@@ -39,6 +40,7 @@ class Transfer:
         self.response: Any = None
         self.sent = 0
         self.latest: Any = None
+        self.refusal: Any = None
         self.head: Recording | None = None
         self.chunks: list[bytes] = []
         self.receiving: asyncio.Future[None] | None = None
@@ -65,12 +67,19 @@ class Transfer:
     @contextmanager
     def sending(self) -> Generator[None]:
         """Count the request that the block sends, unless it never leaves. Any thread may call this."""
-        self.sent += 1
+        self.sent, self.refusal = self.sent + 1, None
         try:
             yield
         except unsent_errors(self._library):
             self.sent -= 1
             raise
+
+    def keep_refusal(self, raw: bytes) -> None:
+        """Keep the body of ``latest``, but leave it unread: a hook's error would store it unmasked."""
+        library, response = self._library, self.latest
+        response.stream = library.ByteStream(raw)
+        with suppress(library.DecodingError):
+            self.refusal = library.Response(response.status_code, headers=response.headers, content=raw)
 
     def add_head(self, head: Recording) -> None:
         """Pass the status and headers to the reader."""
