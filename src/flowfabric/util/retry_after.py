@@ -14,6 +14,8 @@ lazy from email.utils import parsedate_to_datetime
 SHOULD_RETRY: Final = "x-should-retry"
 RETRY_LATER: Final = "flowfabric-retry-later"
 """The header beside an ``x-should-retry: false`` that we have added to stop only an SDK's own retries."""
+TOO_LARGE: Final = "Request too large for "
+"""The start of OpenAI's message for a request above the rate limit itself. Its code is that of any 429."""
 
 _QUOTA_CODES: Final = (
     "insufficient_quota",
@@ -47,11 +49,13 @@ def requested_pause_ms(refusal: Any, now_ms: float) -> float | None:
 
 
 def is_permanent(refusal: Any) -> bool:
-    """Return whether a refusal reports an exhausted quota, or has ``x-should-retry: false``."""
+    """Return whether a refusal reports an exhausted quota or too large a request, or forbids a retry."""
     headers = _headers_of(refusal)
     if headers.get(SHOULD_RETRY) == "false" and RETRY_LATER not in headers:
         return True
     error = _error_of(refusal)
+    if str(error.get("message")).startswith(TOO_LARGE):
+        return True
     codes = error.get("code"), error.get("type"), _as_object(error.get("details")).get("error_code")
     # Gemini reports the quotas of a minute and of a day alike, apart from their ids.
     return any(code in _QUOTA_CODES for code in codes) or any(

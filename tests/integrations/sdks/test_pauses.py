@@ -31,6 +31,7 @@ pytestmark = pytest.mark.subprocess  # The SDKs ask a subprocess for the platfor
 
 URL = "http://site.test"
 CHAT = f"{URL}/v1/chat/completions"
+TOO_LARGE = "Request too large for gpt-4o on tokens per min (TPM): Limit 30000, Requested 45000."
 ANSWER = completion().json() | {
     "type": "message",
     "role": "assistant",
@@ -170,6 +171,7 @@ async def test_a_requested_pause_is_kept_in_every_form(ff, sim, sdk, reply, laye
     ("sdk", "reply"),
     [
         ("openai", refusal(code="insufficient_quota")),
+        ("openai", refusal(code="rate_limit_exceeded", message=TOO_LARGE)),
         ("openai", refusal({"x-should-retry": "false", "retry-after": "1"})),
         ("anthropic", refusal({"x-should-retry": "false"}, 500)),
         ("anthropic", refusal(details={"error_code": "enforced_spend_limit_reached"})),
@@ -373,6 +375,7 @@ async def test_an_agent_gets_a_429_that_it_cannot_or_will_not_wait_for(
     [
         ({"per": 60}, None, refusal(), True),
         ({"per": 60}, None, refusal(code="insufficient_quota"), False),
+        ({"per": 60}, None, refusal(message=TOO_LARGE), False),
         ({"per": 60}, {"requests": 0}, refusal(), False),
         ({"per": 60, "on_hard_limit": "deny"}, None, refusal(), False),
         ({}, None, refusal(), False),
@@ -394,7 +397,8 @@ async def test_a_429_without_a_pause_holds_only_a_budget_in_which_its_request_wa
 
 
 @pytest.mark.parametrize(
-    ("reply", "is_held"), [(refusal(), True), (refusal(code="insufficient_quota"), False)]
+    ("reply", "is_held"),
+    [(refusal(), True), (refusal(code="insufficient_quota"), False), (refusal(message=TOO_LARGE), False)],
 )
 async def test_a_fallback_model_holds_no_budget_for_an_exhausted_quota(ff, sim, budget, reply, is_held):
     provider = Provider(sim, reply)

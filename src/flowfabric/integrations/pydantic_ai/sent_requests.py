@@ -24,6 +24,7 @@ from pydantic_ai.exceptions import (
 )
 
 from flowfabric.task.calls.backoff import hint_ms, is_permanent_error
+from flowfabric.util.retry_after import TOO_LARGE
 lazy from flowfabric.task.integration import PaidCall
 
 
@@ -34,8 +35,8 @@ async def count_answer(paid: PaidCall, failed_attempts: Sequence[dict[str, Any]]
     refused = [one for one in failed_attempts if ": status_code: 429," in (one.get("error") or "")]
     pauses_ms = [(attempt.get("retry_after") or 0) * 1_000 for attempt in refused]
     if pauses_ms and not paid.has_inner_requests:
-        # That text names the class of an exhausted quota.
-        is_permanent = all(ModelQuotaExceededError.__name__ in attempt["error"] for attempt in refused)
+        signs = ModelQuotaExceededError.__name__, TOO_LARGE  # That text has the class and the message.
+        is_permanent = all(any(sign in attempt["error"] for sign in signs) for attempt in refused)
         await paid.hold_budgets(max(pauses_ms), is_permanent=is_permanent)
 
 
