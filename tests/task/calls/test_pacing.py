@@ -130,11 +130,12 @@ async def test_tenants_take_turns(sim):
     assert Counter(tenant for _, tenant in calls) == {"large": 3, "small": 3}
 
 
-async def test_a_days_allowance_is_spread_over_only_five_minutes(sim):
-    await held_budget(per=86_400, hard={"requests": 300})
+@pytest.mark.parametrize(("per", "gap"), [(86_400, 0), (301, 0), (300, 1.08)])
+async def test_a_window_above_five_minutes_is_not_paced(sim, per, gap):
+    await held_budget(per=per, hard={"requests": 300})
     for run in await ff.submit_many(ask, [ask.bind()] * 3):
         await run.result()
-    assert gaps() == [1.08, 1.08]
+    assert gaps() == [gap, gap]
 
 
 @pytest.mark.parametrize("options", [{"on_hard_limit": "deny"}, {"enforcement_mode": "advisory"}])

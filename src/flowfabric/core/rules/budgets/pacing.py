@@ -21,14 +21,15 @@ from flowfabric.core.records import Budget, BudgetUsage, Pacing, RoomPromise
 SLACK_MS: Final = 80
 """The delay that a late call may make up for. Each second's gaps are that much longer, to allow for it."""
 WINDOW_MS_MAX: Final = 300_000
-"""The longest time over which a limit is spread. A day's allowance would otherwise trickle for a day."""
+"""The longest window that is paced. A longer one is an allowance, which may be spent at once."""
 SETTLEMENTS_AVERAGED: Final = 8
 
 
 def begin_pacing(budget: Budget, usage: BudgetUsage, now: int) -> None:
     """Pace the calls of a budget that has just been held. ``usage`` must be an editable copy."""
-    until = (budget.held_until or now) + _window_ms(budget)
-    usage.pacing = replace(pacing_of(budget, usage, now) or Pacing(until=until), until=until)
+    if budget.per_ms <= WINDOW_MS_MAX:
+        until = (budget.held_until or now) + budget.per_ms
+        usage.pacing = replace(pacing_of(budget, usage, now) or Pacing(until=until), until=until)
 
 
 def pacing_of(budget: Budget, usage: BudgetUsage, now: int) -> Pacing | None:
@@ -36,7 +37,7 @@ def pacing_of(budget: Budget, usage: BudgetUsage, now: int) -> Pacing | None:
     may_delay = (
         budget.on_hard_limit is OnHardLimit.PAUSE and budget.enforcement_mode is EnforcementMode.STRICT
     )
-    if usage.pacing is None or not (budget.per_ms and may_delay):
+    if usage.pacing is None or not (0 < budget.per_ms <= WINDOW_MS_MAX and may_delay):
         return None
     is_awaited = usage.has_waiters or any(promise.until > now for promise in usage.promises)
     return usage.pacing if usage.pacing.until > now or is_awaited else None
@@ -61,7 +62,7 @@ def grant_times(budget: Budget, pacing: Pacing, amounts: dict[str, int]) -> dict
 def after_turn(budget: Budget, pacing: Pacing, amounts: dict[str, int], now: int) -> Pacing:
     """Return the pacing after a call has taken its turn."""
     turns_us = _advanced(budget, pacing, pacing.turns_us, amounts, now)
-    return replace(pacing, turns_us=turns_us, until=max(pacing.until, now + _window_ms(budget)))
+    return replace(pacing, turns_us=turns_us, until=max(pacing.until, now + budget.per_ms))
 
 
 def after_grant(budget: Budget, pacing: Pacing, amounts: dict[str, int], now: int) -> Pacing:
@@ -100,7 +101,7 @@ def after_settlement(pacing: Pacing, reserved: dict[str, int], spent: dict[str, 
 
 def _gaps_us(budget: Budget, pacing: Pacing, amounts: dict[str, int]) -> dict[str, int]:
     """Return a call's gaps. A reservation is a worst case, so only the part that calls have spent counts."""
-    window_us, gaps = _window_ms(budget) * (1_000 + SLACK_MS), {}
+    window_us, gaps = budget.per_ms * (1_000 + SLACK_MS), {}
     for name, amount in amounts.items():
         if amount and (limit := budget.hard_limits.get(name)):
             spent, reserved = pacing.costs.get(name, (1, 1))
@@ -119,7 +120,3 @@ def _advanced(
 
 def _next_us(budget: Budget, times_us: dict[str, int], name: str) -> int:
     return max(times_us.get(name, 0), (budget.held_until or 0) * 1_000)
-
-
-def _window_ms(budget: Budget) -> int:
-    return min(budget.per_ms, WINDOW_MS_MAX)
