@@ -1,5 +1,6 @@
 """A provider's refusal is read in all its forms, and a 429 that holds a budget uses no retry."""
 
+import gzip
 from datetime import timedelta
 
 import anthropic
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.subprocess  # The SDKs ask a subprocess for the platfor
 
 URL = "http://site.test"
 CHAT = f"{URL}/v1/chat/completions"
+TOO_LARGE = "Request too large for gpt-4o on tokens per min (TPM): Limit 30000, Requested 45000."
 ANSWER = completion().json() | {
     "type": "message",
     "role": "assistant",
@@ -169,6 +171,7 @@ async def test_a_requested_pause_is_kept_in_every_form(ff, sim, sdk, reply, laye
     ("sdk", "reply"),
     [
         ("openai", refusal(code="insufficient_quota")),
+        ("openai", refusal(code="rate_limit_exceeded", message=TOO_LARGE)),
         ("openai", refusal({"x-should-retry": "false", "retry-after": "1"})),
         ("anthropic", refusal({"x-should-retry": "false"}, 500)),
         ("anthropic", refusal(details={"error_code": "enforced_spend_limit_reached"})),
@@ -372,6 +375,7 @@ async def test_an_agent_gets_a_429_that_it_cannot_or_will_not_wait_for(
     [
         ({"per": 60}, None, refusal(), True),
         ({"per": 60}, None, refusal(code="insufficient_quota"), False),
+        ({"per": 60}, None, refusal(message=TOO_LARGE), False),
         ({"per": 60}, {"requests": 0}, refusal(), False),
         ({"per": 60, "on_hard_limit": "deny"}, None, refusal(), False),
         ({}, None, refusal(), False),
@@ -393,7 +397,8 @@ async def test_a_429_without_a_pause_holds_only_a_budget_in_which_its_request_wa
 
 
 @pytest.mark.parametrize(
-    ("reply", "is_held"), [(refusal(), True), (refusal(code="insufficient_quota"), False)]
+    ("reply", "is_held"),
+    [(refusal(), True), (refusal(code="insufficient_quota"), False), (refusal(message=TOO_LARGE), False)],
 )
 async def test_a_fallback_model_holds_no_budget_for_an_exhausted_quota(ff, sim, budget, reply, is_held):
     provider = Provider(sim, reply)
@@ -405,3 +410,120 @@ async def test_a_fallback_model_holds_no_budget_for_an_exhausted_quota(ff, sim, 
 
     await (await ff.submit(chat)).result()
     assert bool((await budget.status()).held_until) == is_held
+
+
+@pytest.mark.parametrize(("reply", "sent"), [(refusal(), 1), (pause(2), 6)], ids=["unnamed", "named"])
+async def test_a_429_is_not_free_and_paces_nothing_where_its_request_counts_nothing(ff, sim, reply, sent):
+    site, model = Provider(sim, *[reply] * 9), Provider(sim)
+    await ff.create_budget("tokens", hard={"tokens": 6_000}, per=60)
+
+    @ff.handler(budgets=["tokens"])
+    async def chat(task: Task) -> int:
+        status = (await site.client(task).get(URL)).status_code
+        for _ in range(2):
+            await model.client(task, reserve={"tokens": 1_000}).post(CHAT)
+        return status
+
+    assert (await (await ff.submit(chat)).result(), len(site.sent)) == (429, sent)
+    assert model.sent == [12 if sent > 1 else 0] * 2
+
+
+@pytest.mark.parametrize("sdk", ["openai", "anthropic"])
+@pytest.mark.parametrize("layers", ["client", "agent"])
+async def test_a_request_to_a_model_counts_in_a_budget_of_tokens_without_reserving(ff, sim, layers, sdk):
+    provider = Provider(sim, *[refusal()] * 4)
+    await ff.create_budget("tokens", hard={"tokens": 6_000}, per=60)
+
+    @ff.handler(budgets=["tokens"])
+    async def chat(task: Task):
+        await ask(task, provider, sdk, layers)
+
+    assert await state_of(await ff.submit(chat)) == "completed"
+
+
+# A fallback to another host
+
+
+def with_fallback(ff, first, second, requests=1, **options):
+    @ff.handler(budgets=["models"], **options)
+    async def chat(task: Task, _number: int = 0):
+        if (await first.client(task).post(CHAT)).is_error:
+            for _ in range(requests):
+                await second.client(task).post("http://other.test/v1/chat/completions")
+                await task.sleep(1)
+
+    return chat
+
+
+@everywhere
+@pytest.mark.parametrize(("reply", "deadline"), [(pause(60), 30), (pause(900), None)])
+async def test_a_fallback_to_another_host_does_not_wait_for_the_hold(ff, sim, reply, deadline):
+    first, second = Provider(sim, reply), Provider(sim)
+    budget = await ff.create_budget("models", hard={"requests": 9}, per=60)
+    run = await ff.submit(with_fallback(ff, first, second, 2, deadline=deadline))
+    assert (await state_of(run), second.sent) == ("completed", [0, 1])
+    status = await budget.status()
+    assert (status.usage, bool(status.held_until)) == ({"requests": 3}, True)
+
+
+async def test_a_fallback_to_another_host_keeps_the_limit(ff, sim):
+    first, second = Provider(sim, pause(900)), Provider(sim)
+    await ff.create_budget("models", hard={"requests": 2}, per=60)
+    await ff.submit(with_fallback(ff, first, second, 2))
+    await sim.advance(59)
+    assert second.sent == [0]
+
+
+@pytest.mark.parametrize("holder", ["operator", "second host"])
+async def test_a_shorter_hold_applies_to_the_fallback_too(ff, sim, budget, holder):
+    first, second = Provider(sim, pause(900)), Provider(sim, *[pause(2)] * (holder != "operator"))
+    await ff.submit(with_fallback(ff, first, second, 2))
+    await sim.advance(0.5)
+    if holder == "operator":
+        await budget.hold(20)
+    await sim.advance(10)
+    assert second.sent == [0]
+
+
+@pytest.mark.parametrize(
+    ("reply", "layers", "last"),
+    [(refusal(), "client", 20), (pause(3), "client", 18), (pause(6), "client", 30), (refusal(), "agent", 20)],
+)
+async def test_free_resends_leave_half_of_the_time_to_the_deadline(ff, sim, budget, *, reply, layers, last):
+    provider = Provider(sim, *[reply] * 50)
+
+    @ff.handler(budgets=["models"], deadline=41)
+    async def chat(task: Task):
+        await ask(task, provider, "openai", layers)
+
+    assert (await state_of(await ff.submit(chat)), provider.sent[-1]) == ("failed", last)
+
+
+@pytest.mark.parametrize("flavour", ["async", "sync"])
+@pytest.mark.parametrize("encoding", ["identity", "gzip"])
+async def test_an_exhausted_quota_is_permanent_although_a_hook_raises(ff, sim, budget, encoding, flavour):
+    body = b'{"error": {"code": "insufficient_quota"}}'
+    stream = httpx2.ByteStream(gzip.compress(body) if encoding == "gzip" else body)
+    provider = Provider(
+        sim, {"status_code": 429, "headers": {"content-encoding": encoding}, "stream": stream}
+    )
+    bodies = []
+
+    def check(response):
+        bodies.append(vars(response).get("_content"))
+        response.raise_for_status()
+
+    async def check_in_loop(response):
+        check(response)
+
+    @ff.handler(budgets=["models"], retries=1)
+    async def chat(task: Task):
+        await provider.client(task, event_hooks={"response": [check_in_loop]}).post(CHAT)
+
+    @ff.handler(budgets=["models"], retries=1)
+    def chat_in_thread(task: SyncTask):
+        provider.client(task, event_hooks={"response": [check]}).post(CHAT)
+
+    run = await ff.submit(chat_in_thread if flavour == "sync" else chat)
+    assert (await state_of(run), provider.sent) == ("failed", [0])
+    assert bodies == [None]  # A body that has been read would be stored with the error, unmasked.

@@ -27,7 +27,13 @@ from flowfabric.integrations.http_steps.credentials import (
     plain_cookies_of,
     routing_cookies_of,
 )
-from flowfabric.integrations.http_steps.formats import Answer, Ending, estimate_tokens, read_answer
+from flowfabric.integrations.http_steps.formats import (
+    Answer,
+    Ending,
+    asks_model,
+    estimate_tokens,
+    read_answer,
+)
 from flowfabric.integrations.http_steps.identities import Identity, identity_of, is_account, traits_of
 from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
 from flowfabric.integrations.http_steps.old_identities import old_identity_of
@@ -250,7 +256,7 @@ class Exchange:
         """Send the request under a reservation, and return the response if it is complete and no error."""
         library, request = self._library, self._request
         reserve = reservation_for(self._run, request, self._settings.reserve)
-        async with self._run.paid_call(self._identity.label, reserve) as paid:
+        async with self._run.paid_call(self._identity.label, reserve, request.url.netloc.decode()) as paid:
             broken = None
             try:
                 await self._receive_until_closed(transfer)
@@ -261,9 +267,13 @@ class Exchange:
                     paid.was_free()
                 if self._as_stream is None or transfer.head is None:
                     paid.has_sent(transfer.sent)
-                    resend = await self._note_refusal(paid, transfer.latest)
+                    resend = await self._note_refusal(
+                        paid, transfer.latest, transfer.refusal and transfer.refusal.content
+                    )
                     if resend is not None and isinstance(error, library.HTTPStatusError):
                         resend.attach_to(error)
+                        if is_permanent(transfer.refusal):  # The error has no body to show it.
+                            error.response.headers[SHOULD_RETRY] = "false"
                     raise
                 broken = error
 
@@ -297,7 +307,9 @@ class Exchange:
         refusal = response if body is None else self._build(head_of(response, self._identity.address), body)
         now = await paid.now()
         has_held = response.status_code == HTTPStatus.TOO_MANY_REQUESTS and await paid.hold_budgets(
-            requested_pause_ms(refusal, now), is_permanent=is_permanent(refusal)
+            requested_pause_ms(refusal, now),
+            is_permanent=is_permanent(refusal),
+            asks_model=asks_model(self._request.method, self._request.url.path),
         )
         if self._run.has_old_journal or not self._may_resend(response):
             return None

@@ -22,6 +22,7 @@ from flowfabric import errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.budgets import HoldBudgetArgs
 from flowfabric.contracts.limits import BUDGET_HOLD_MS_MAX
+from flowfabric.core.filters import digest
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.calls.backoff import BRIEF_PAUSE_MS, bounded
@@ -52,15 +53,18 @@ class PaidCall(ReserveBlock):
         runtime: the handler run.
         name: the call's name in warnings.
         reserve: the amounts to reserve, or None.
+        host: the host and port that the call goes to, if they are known.
 
     Raises:
         InvalidInput: an amount is invalid.
         BudgetExceeded: on entering, if the amounts do not fit.
     """
 
-    def __init__(self, runtime: Runtime, name: str, reserve: Mapping[str, int] | None) -> None:
+    def __init__(
+        self, runtime: Runtime, name: str, reserve: Mapping[str, int] | None, host: str = ""
+    ) -> None:
         super().__init__(runtime, None, dict(reserve or NO_RESERVATION))
-        self._name = name
+        self._name, self._host = name, host and digest(host)
         self._given, self._amounts = self._amounts, {REQUESTS: 1} | self._amounts
         self._names_requests = REQUESTS in self._given
         self._around: list[ReserveBlock] = []
@@ -115,15 +119,20 @@ class PaidCall(ReserveBlock):
         """State how many requests the call has sent. Each counts the amount that was reserved for one."""
         self.settle({REQUESTS: requests * self._amounts[REQUESTS]})
 
-    async def hold_budgets(self, pause_ms: float | None, *, is_permanent: bool) -> bool:
-        """Hold the call's budgets that have ``per`` after a 429, and return whether any is held.
+    async def hold_budgets(
+        self, pause_ms: float | None, *, is_permanent: bool, asks_model: bool = True
+    ) -> bool:
+        """Hold the call's budgets with ``per`` after a 429, and return whether it counts in one that is held.
 
-        Without a requested pause the hold is brief, and there is none for a permanent error or for a call
-        that reserves nothing. This never fails.
+        Without a requested pause the hold is brief, and there is none for a permanent error or where the call
+        counts nothing. A call that asks a model counts tokens even if it reserves none. This never fails.
         """
         if not pause_ms and (is_permanent or not any(self._amounts.values())):
             return False
         leased, has_held = self._runtime.leased, False
+        dimensions = {name for name, amount in self._amounts.items() if amount}
+        if asks_model or any(isinstance(block, PaidCall) for block in self._around):
+            dimensions.add("tokens")
         # Each hold is sent once: after an outage it would be out of date, and the next 429 repeats it.
         for budget_id in filter(None, self._accounts):
             hold = HoldBudgetArgs(
@@ -132,9 +141,12 @@ class PaidCall(ReserveBlock):
                 reason="the provider responded with status 429",
                 execution_id=self._runtime.execution_id,
                 is_requested=bool(pause_ms),
+                dimensions=tuple(sorted(dimensions)),
+                host=self._host,
             )
             try:
-                has_held |= bool((await leased.engine.execute(hold, namespace=leased.namespace)).held_until)
+                held = await leased.engine.execute(hold, namespace=leased.namespace)
+                has_held |= bool(held.held_until) and not held.is_unrelated
             except Exception as error:  # noqa: BLE001 - the response must not be lost
                 log.warning("A budget of %s could not be held: %s", self._name, summary(error))
         return has_held

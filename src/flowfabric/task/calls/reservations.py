@@ -86,6 +86,9 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class ReserveBlock:
     """One ``task.reserve`` block, and its reservation in the budgets."""
 
+    _host = ""
+    """See ``ReserveUsageArgs``."""
+
     def __init__(self, runtime: Runtime, budget: str | None, amounts: Amounts) -> None:
         if not checked_amounts(amounts, "amounts"):
             raise refusal("amounts", amounts, "at least one, as in reserve(tokens=4_000)")
@@ -110,6 +113,10 @@ class ReserveBlock:
         """The reserved amounts on which running paid calls inside the block rely."""
         self._spent_requests: Counter[str] = Counter()
         """For each reservation's id, the requests that ``spend_requests`` has taken out of it."""
+        self._short_steps: dict[str, int] = {}
+        """The steps whose next try waits for requests, each with its share; see ``further_tries``."""
+        self._spare = self._refilled_at = 0
+        """The requests that the latest refill has reserved for other steps' failed tries, and its time."""
         self.at_work = ExitStack()
         """Marks the handler as busy from ``open`` until the block has been left."""
 
@@ -277,13 +284,13 @@ class ReserveBlock:
         await self._record(reservation_id=self.reservation_id, step=step, counted=self._counted)
         self._begun[step] = self._runtime.claim.attempt_index
 
-    async def spend_requests(self, total: int) -> list[str]:
-        """Settle reserved requests ahead of the block's end, and return the ids of its budgets with ``per``.
+    async def spend_requests(self, total: int) -> dict[str, int]:
+        """Settle reserved requests ahead of the block's end. Return the totals by budget, if it has ``per``.
 
         A request cannot expire while it is reserved. So if blocks kept their used requests while they wait
         for further ones, they would wait for each other.
         """
-        runtime, reservation_id, windows = self._runtime, self.reservation_id, []
+        runtime, reservation_id, windows = self._runtime, self.reservation_id, {}
         for budget_id in filter(None, self._accounts if reservation_id else ()):
             command = SettleUsageArgs(
                 execution_id=runtime.execution_id,
@@ -292,8 +299,8 @@ class ReserveBlock:
                 budget_id=budget_id,
                 is_partial=True,
             )
-            if (await runtime.leased.execute(command)).has_window:
-                windows.append(budget_id)
+            if (outcome := await runtime.leased.execute(command)).has_window:
+                windows[budget_id] = outcome.settled.get(REQUESTS, 0)
         self._spent_requests[reservation_id] = max(self._spent_requests[reservation_id], total)
         return windows
 
@@ -465,6 +472,7 @@ class ReserveBlock:
                         block_id=self.block_id,
                         enclosing_block_ids=tuple(one for one in open_block_ids() if one != self.block_id),
                         keeps_worker=self._has_stayed or runtime.spending.must_stay(current_tries()),
+                        host=self._host,
                     )
                     sending = asyncio.create_task(runtime.leased.execute(command), name="flowfabric reserve")
                     # The `gather` keeps asyncio from logging a refusal that follows a cancellation.

@@ -5,6 +5,7 @@ provider between those two, so the limit holds in every window that the provider
 """
 
 from collections import Counter
+from typing import Final
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import BudgetHeld, HoldBudgetArgs, OnHardLimit
@@ -25,9 +26,12 @@ from flowfabric.core.rules.budgets.manage import (
     schedule_wake,
     usage_keys,
 )
-from flowfabric.core.rules.budgets.pacing import begin_pacing
+from flowfabric.core.rules.budgets.pacing import begin_pacing, pacing_of
 from flowfabric.core.rules.budgets.usage import added, charge, ledger_of, negated
 lazy from flowfabric.core.work import Work
+
+HELD_HOSTS_MAX: Final = 8
+"""The number of hosts that a hold names. With more, it applies to all."""
 
 
 @rule(
@@ -74,17 +78,28 @@ def hold_budget(work: Work, args: HoldBudgetArgs) -> BudgetHeld:
         budget = get_budget(work, args.budget_id)
     else:
         budget = budget_of(work, work.execution(args.execution_id, unchecked=True), args.budget_id)
-        if not (budget.per_ms and (args.is_requested or budget.on_hard_limit is OnHardLimit.PAUSE)):
-            return BudgetHeld(held_until=0)
+    is_unrelated = args.dimensions is not None and budget.hard_limits.keys().isdisjoint(args.dimensions)
+    would_wait = budget.on_hard_limit is OnHardLimit.PAUSE and not is_unrelated
+    if args.execution_id is not None and not (budget.per_ms and (args.is_requested or would_wait)):
+        return BudgetHeld(held_until=0)
     if not budget.per_ms:
         rule_text = "a budget with per, because only that kind is held; to stop its runs, pause their lane"
         raise errors.InvalidInput(field="budget", value=budget.name or budget.budget_id, rule=rule_text)
     earlier, until = budget.hold_end(work.now), work.now + min(args.duration_ms, BUDGET_HOLD_MS_MAX)
+    hosts = {args.host}
+    if earlier or pacing_of(budget, get_usage(work, budget), work.now):
+        hosts.update(budget.held_hosts or [""])
+    held_hosts = () if "" in hosts or len(hosts) > HELD_HOSTS_MAX else tuple(sorted(hosts))
+    if until > work.now and held_hosts != budget.held_hosts:
+        budget = work.edit(budget)
+        budget.held_hosts = held_hosts
     if until > (earlier or work.now):
         budget = work.edit(budget)
         budget.held_until = until
-        begin_pacing(budget, work.edit(get_usage(work, budget)), work.now)
+        usage = work.edit(get_usage(work, budget))
+        if not is_unrelated:
+            begin_pacing(budget, usage, work.now)
         schedule_wake(budget, min(until, budget.waking_at or until))
         if earlier is None:
             log_budget_action(work, budget, "budget_held", until=until, reason=args.reason)
-    return BudgetHeld(held_until=max(until, earlier or 0))
+    return BudgetHeld(held_until=max(until, earlier or 0), is_unrelated=is_unrelated)
