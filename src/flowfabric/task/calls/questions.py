@@ -295,24 +295,19 @@ class Question:
             may_stand = not is_guarded if last.is_volatile else is_reworded
             if is_bound or (may_stand and has_steps_since(self._journal, call, answer)):
                 if not (is_guarded and _replaces_a_number(last.text, proposed.text)):
-                    await self._reword(needs_proof=is_guarded and is_new_code)
+                    await self._reword()
                 return False
         # New code may be the repair of a run that is held back, so it is not subject to the limit.
         return not is_same_attempt or last.changes < CHANGES_MAX or (is_guarded and is_new_code)
 
-    async def _reword(self, *, needs_proof: bool) -> None:
-        """Let the current answer stand for this run's question.
-
-        With ``needs_proof``, the handler is re-run first, which shows whether the new text is volatile.
-        """
+    async def _reword(self) -> None:
+        """Let the current answer stand for this run's question."""
         last, claim = self._current, self._runtime.claim
         reworded = replace(self._own, ordinal=last.ordinal, is_volatile=last.is_volatile)
         if self._subject is not Subject.TEXT and claim.journal_format >= FORMAT_7:
             reworded = replace(reworded, choices=last.choices)  # The call returns the approved arguments.
         await self._note(reworded)
         self._is_reworded = True
-        if needs_proof and claim.lease_epoch:
-            await self._runtime.rerun()
 
     def _has_same_input(self, asked: Asked) -> bool:
         """Return whether the execution had its present input when it asked a question."""
