@@ -23,4 +23,8 @@ def sessions_of(path):
 def write(session, name) -> int:
     """Add a row, and return the number of rows with its name."""
     session.execute(text("INSERT INTO writes VALUES (:name)"), {"name": name})
+    return count_writes(session, name)
+
+
+def count_writes(session, name):
     return session.scalar(text("SELECT count(*) FROM writes WHERE name = :name"), {"name": name})

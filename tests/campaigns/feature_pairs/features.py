@@ -29,7 +29,7 @@ from tests.campaigns.feature_pairs.world import (
     tenant,
 )
 from tests.support.codecs import CLASSIFIED
-from tests.support.databases import write
+from tests.support.databases import count_writes, write
 
 
 @dataclass(frozen=True)
@@ -112,9 +112,16 @@ async def step_with_limits(task, world):
 
 @feature
 async def database_step(task, world):
+    def write_without_result(session, name):
+        write(session, name)
+
     def post():
-        count = once(getattr(task, "blocking", task), database(), write)(task.step_key)
-        return [count, world.effect("post")]
+        if hasattr(task, "blocking"):
+            return [once(task.blocking, database(), write)(task.step_key), world.effect("post")]
+        # In the event loop, the app's async codec could not hide a result.
+        once(task, database(), write_without_result)(task.step_key)
+        with database()() as session:
+            return [count_writes(session, task.step_key), world.effect("post")]
 
     return await task.step("post", post)
 

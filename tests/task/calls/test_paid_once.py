@@ -185,7 +185,7 @@ async def test_a_block_around_steps_counts_once_and_stops_no_later_run(ff, sim, 
         await task.sleep(60)
 
     if account == "limits":
-        budget, run = await team(ff, 0), await start(ff, then_waits, limits={"tokens": 100})
+        budget, run = await team(ff, None), await start(ff, then_waits, limits={"tokens": 100})
     else:
         budget, run = await team(ff, on_hard_limit=account), await start(ff, then_waits)
     await run.result()
@@ -388,7 +388,7 @@ async def test_a_block_without_steps_counts_in_each_run_and_only_a_new_attempt_i
         await task.sleep(60)
         raise Retry("again")
 
-    budget = await team(ff, 0)
+    budget = await team(ff, None)
     view = await (await start(ff, body, limits={"tokens": 100})).wait()
     assert (view.failure_category, paid, await counted(budget)) == ("budget_exceeded", [60, 60], (120, 0))
 

@@ -122,7 +122,7 @@ async def test_a_hundred_spenders_whose_workers_die_never_pass_the_limit(sim, bo
 
     spender = len(bodies)
     bodies.append(lambda task: task.step("ask", pay, task, 100, 70, die_sometimes))
-    budget = await team(6_005 if bound == "budget" else 0)
+    budget = await team(6_005 if bound == "budget" else None)
     run = await start(root, limits={"tokens": 6_005} if bound == "limits" else None)
     await run.result()
     await sim.advance(600)
