@@ -20,7 +20,7 @@ from flowfabric.contracts.budgets import (
     ResetBudgetResult,
 )
 from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX
-from flowfabric.contracts.zero_limits import HARD, setting_numbers, stated_limits
+from flowfabric.contracts.zero_limits import HARD, setting_numbers, stated_limit, stated_limits
 from flowfabric.core.projection import project
 from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_identity, key_for
 from flowfabric.core.registry import rule
@@ -184,7 +184,9 @@ def exhausted_dimension(budget: Budget, usage: dict[str, int]) -> str:
 
 def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> bool:
     """Return whether ``amount`` can be added to the usage without exceeding an enforced hard limit."""
-    limit = budget.hard.get(dimension) if budget.enforcement_mode is EnforcementMode.STRICT else None
+    if budget.enforcement_mode is not EnforcementMode.STRICT:
+        return True
+    limit = stated_limit(budget.hard_limits.get(dimension), HARD + dimension, budget.zero_limits)
     return limit is None or usage.get(dimension, 0) + amount <= limit
 
 
