@@ -1,4 +1,4 @@
-"""Comparing a log record's text with what a log handler has written for it.
+"""Comparing a log record's original text with a log handler's output.
 
 Formatters add fields, escape characters and lay tracebacks out in their own way, none of which masks
 anything. So texts are compared by their words.

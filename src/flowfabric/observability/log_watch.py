@@ -1,4 +1,4 @@
-"""What an app's log handlers have made of a record, so that the store gets no more than they write.
+"""The watch of a log record: it collects the log handlers' masks and drops, which the store then applies.
 
 Each filter and formatter is observed as it runs; see ``log_wrappers``. Where a handler does not get the
 record in time, because of its level, a buffer or a busy queue, they are tried on a copy instead.
@@ -133,7 +133,7 @@ class LogWatch:
             self.findings.has_trace |= has_trace
 
     def note_format(self, handler: logging.Handler, record: logging.LogRecord, line: object) -> None:
-        """Note what a handler's ``format`` has returned for a record."""
+        """Compare the line from a handler's ``format`` with the record's original text."""
         self.formatted = record
         is_plain = type(handler.formatter) in _PLAIN_FORMATTERS
         is_plain &= type(handler).format is logging.Handler.format

@@ -1,4 +1,4 @@
-"""The wrappers around the methods of ``logging`` that tell a ``LogWatch`` what the handlers do.
+"""The wrappers around log handlers' methods, which report their filters and output to a ``LogWatch``.
 
 Subclasses override ``format`` and the like, so a class is wrapped when one of its instances first gets a
 watched record. That also covers the handlers that an app adds later.

@@ -1,4 +1,4 @@
-"""What a server's refusal asks of its client: to pause for some time, or not to try again.
+"""Reading the requested pause and permanent errors from a server's refusal.
 
 A refusal is a response, or an exception that has one. Both come from third-party code, so any error in
 reading them is ignored. A body counts only if it has been read.

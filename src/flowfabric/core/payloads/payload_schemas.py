@@ -380,7 +380,7 @@ def _misfits_of_fields(
 def _misfits_of_names(
     comparison: _Comparison, schema: Schema, value: dict[str, Any], path: str
 ) -> Iterator[str]:
-    """Yield the violations of ``propertyNames``, and of what the presence of a field requires."""
+    """Yield the violations of ``propertyNames``, and of keywords such as ``dependentRequired``."""
     for name in value if "propertyNames" in schema else ():
         yield from _misfits(comparison, schema["propertyNames"], name, f"{_path_to(path, name)}: its name")
     for part in _dependent_parts(schema, value):

@@ -36,7 +36,7 @@ class TryRoom(ReserveBlock):
         self._level = block._level[0], True
 
     async def reserve(self, share: int, failed_at: int | None, *, joins_block: bool) -> None:
-        """Settle a share of the block's requests, and wait until all that it has settled is reserved anew."""
+        """Settle a share of the block's requests, and wait until the settled requests are reserved again."""
         block, short = self._block, self._block._short_steps
         whole, short[self._step] = block._amounts[REQUESTS], share
         try:
@@ -111,7 +111,7 @@ async def reserve_try(runtime: Runtime, step: str, *, failed_at: int | None) -> 
 
 
 async def try_in_rooms(rooms: list[TryRoom], try_once: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
-    """Make a try, and then count the rooms that have not joined their blocks, whatever its outcome."""
+    """Run a try, and then settle the reservations that have not joined their blocks, even if it fails."""
     try:
         return await try_once(*arguments)
     finally:

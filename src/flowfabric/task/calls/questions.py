@@ -60,7 +60,7 @@ _SEPARATORS: Final = re.compile(r"(?<=\d)[.,](?=\d{3}\b)|(?<=\d)[.,]00?\b")
 
 
 class Subject(Enum):
-    """What people answer about. A call's arguments are recorded as a choice, and returned as approved."""
+    """The subject of a question. A call's arguments are recorded as a choice, and returned as approved."""
 
     TEXT = auto()
     ARGUMENTS = auto()
@@ -99,7 +99,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def shown(self) -> tuple[object, ...]:
-        """What people see. Without a form, it has the shape that earlier releases have digested."""
+        """The text, choices and form. An empty form is omitted, to match the digests of earlier releases."""
         return (self.text, self.choices, self.form) if self.form else (self.text, self.choices)
 
 
@@ -112,7 +112,7 @@ class Question:
         prompt: the question and choices of this run.
         published_id: the id of the published waitpoint that receives the answer, if any.
         schema: the wait's own JSON Schema, whose titles and descriptions people see.
-        subject: what people answer about.
+        subject: whether the answer covers the text, a call's arguments, or both.
     """
 
     def __init__(
@@ -335,7 +335,7 @@ class Question:
 
 
 def may_hold_back(claim: ClaimedWork) -> bool:
-    """Return whether a run may be held back for a question or its schema, whatever its ``strict`` is."""
+    """Return whether a run may be held back for a question or its schema, even with ``strict=False``."""
     return claim.journal_format >= FORMAT_7 and not claim.is_strictness_waived and claim.rollback is None
 
 

@@ -105,10 +105,10 @@ def require_fit(entry: JournalEntry, schema: str) -> None:
 
 
 def require_stated_fit(entry: JournalEntry, schema: str, payload_type: Any) -> None:
-    """Raise ``Undecodable`` if an answer violates what decoding does not check.
+    """Raise ``Undecodable`` if an answer violates a wait's stated schema or its type's constraints.
 
-    That is the ``schema`` of a wait's own keywords or choices, and the constraints in the annotation of its
-    type. The engine may have checked only a part of the answer, or none, or against the schema of other code.
+    Decoding checks neither. The engine may have checked only a part of the answer, or none, or against the
+    schema of other code.
     """
     for signal in () if entry.timed_out else entry.signals[-1:]:
         payload, encoding = signal.payload, signal.payload_encoding
