@@ -180,7 +180,10 @@ async def test_steps_after_the_answer_do_not_excuse_a_moving_amount(bank, is_dep
 
 
 @pytest.mark.central
-@pytest.mark.parametrize(("amount", "is_held"), [(300, True), ("100.00 euros for order 7", False)])
+@pytest.mark.parametrize(
+    ("amount", "is_held"),
+    [(300, True), ("100.50", True), ("100.00 euros for order 7", False), ("0100", False)],
+)
 async def test_a_deployment_may_reword_an_answered_question_but_not_replace_its_amount(bank, amount, is_held):
     bank.rates = itertools.repeat(100)
     await bank.start(after_a_sleep)

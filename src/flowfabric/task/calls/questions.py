@@ -18,6 +18,7 @@ import hashlib
 import logging
 import re
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from enum import Enum, auto
 from typing import Any, Final
 
@@ -56,7 +57,8 @@ Without a limit, workers that run different releases could keep replacing each o
 """
 RELEASES_MAX: Final = 8
 """The maximum number of code releases that the journal records as having asked the same question."""
-_SEPARATORS: Final = re.compile(r"(?<=\d)[.,](?=\d{3}\b)|(?<=\d)[.,]00?\b")
+_THOUSANDS: Final = re.compile(r"(?<=\d)[.,](?=\d{3}\b)")
+_NUMBER: Final = re.compile(r"\d+(?:[.,]\d+)?")
 
 
 class Subject(Enum):
@@ -358,12 +360,13 @@ def has_steps_since(journal: Journal, call: JournalCall, answer: JournalEntry) -
 
 
 def _replaces_a_number(shown: str, text: str) -> bool:
-    """Return whether a text has another number in place of one that was shown. Separators do not count.
+    """Return whether a text has another number in place of one that was shown, compared by value.
 
     >>> [_replaces_a_number("Pay 1000?", text) for text in ("Pay 3000?", "Pay 1,000.00 for 7?", "Pay?")]
     [True, False, False]
     """
-    old, new = ({*re.findall(r"\d+", _SEPARATORS.sub("", one))} for one in (shown, text))
+    numbers = (_NUMBER.findall(_THOUSANDS.sub("", one)) for one in (shown, text))
+    old, new = ({Decimal(number.replace(",", ".")) for number in found} for found in numbers)
     return bool(old - new and new - old)
 
 
