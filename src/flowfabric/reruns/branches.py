@@ -100,6 +100,8 @@ class Try(CancelScope):
         journal_key: the step's journal key.
         index: the number of the step's failed tries that were recorded before this try.
         names: the journal names that this try has used.
+        task: the asyncio task that runs the try, once it has started.
+        enclosing: the scopes around the step, once the try has started.
         in_transaction: whether a function of ``once`` is running in this try.
         is_cleanup: whether that function began after the attempt had ended, as in a ``finally`` block.
         has_committed: whether a function of ``once`` has succeeded in this try.
@@ -118,6 +120,8 @@ class Try(CancelScope):
 
     in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
     outlasts_caller = is_interruptible = is_unrecorded = False
+    task: asyncio.Task[Any]
+    enclosing: tuple[CancelScope, ...] = ()
     shielded_task: asyncio.Task[Any] | None = None
     open_waits = thread = pause_ms = 0
     timeout: Any = None

@@ -329,8 +329,10 @@ class Tries:
 
     async def _try_once(self, function: functools.partial[Any], gate: Gate) -> Any:
         """Call the function once, within the step's timeout and deadline."""
-        options, running = self._options, self._journal.leased.lease.steps
-        running[self._try] = self._began = time.monotonic()
+        options, running, own = self._options, self._journal.leased.lease.steps, self._try
+        own.task, own.enclosing = self._task, self._call.branch.cancel_scopes
+        own.is_interruptible = "shield" in options.stated and not options.shield
+        running[own] = self._began = time.monotonic()
         self._has_timed_out = False
         try:
             if options.process:
@@ -339,7 +341,7 @@ class Tries:
                 return await self._call_function(function, gate, self._invoke)
             return await self._call_within_limits(function, gate)
         finally:
-            del running[self._try]
+            del running[own]
 
     @property
     def _left_ms(self) -> float:
