@@ -12,6 +12,7 @@ from hypothesis import settings
 
 from flowfabric.cli import parser
 from flowfabric.reruns.lifetimes import thread_generators
+from flowfabric.task.leases import grace
 from flowfabric.util.user_warnings import WarningLog
 from tests.support import clocks, schemas
 from tests.support.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
@@ -58,7 +59,8 @@ def _caught_outside_templates(code, offset, caught_at=thread_generators.caught_a
 
 
 def pytest_configure():
-    """Shorten three functions that would take most of the time of thousands of tests."""
+    """Shorten three functions that would take most of the time of thousands of tests, and the grace."""
+    grace.GRACE_S = 0.1  # Many tests cancel a step that never ends.
     thread_generators.caught_at = _caught_outside_templates
     starlette.routing.compile_path = cache(starlette.routing.compile_path)
     parser.build_parser = cache(parser.build_parser)

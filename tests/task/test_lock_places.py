@@ -105,6 +105,7 @@ async def test_children_members_scheduled_runs_and_corrections_share_the_places(
         (flow := ff.flow("exports")).add(handler, "a")
         await ff.submit_flow(flow)
         await (other := await ff.submit(handler, "b")).cancel()
+        await other.wait()
         await other.replay(input="a", keep_journal=False)
         await ff.create_schedule("often", Every(60, overlap="allow"), handler, "a")
         await sim.advance(200)

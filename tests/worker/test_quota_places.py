@@ -10,7 +10,7 @@ from flowfabric.contracts.leases import RevokeLeaseArgs
 from flowfabric.contracts.policy import ExecutionPolicy, FixedBackoff, RetryPolicy, TimeoutPolicy
 from flowfabric.contracts.quotas import ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.indexes import DUE_PENDING_RELEASE
+from flowfabric.core.indexes import DUE_EXECUTION, DUE_PENDING_RELEASE
 from flowfabric.testing import ManualClock
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
@@ -70,7 +70,8 @@ async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease
 
     async def is_held_long_enough():
         """The store's clock waits for the worker's reports, so a slow machine changes nothing."""
-        rows = await store_of(ff).read_index(DUE_PENDING_RELEASE, "")
+        # A handler that is unwinding keeps its lease instead.
+        rows = await store_of(ff).read_index(DUE_EXECUTION if code == "cleanup" else DUE_PENDING_RELEASE, "")
         return rows and rows[0][0] > clock.now_ms + ttl_ms // 2
 
     async with ff, working(ff, lease_ttl_ms=ttl_ms):
@@ -112,7 +113,7 @@ async def test_the_place_is_free_once_the_worker_says_so_or_its_lease_is_over(ff
         await task.step("cancel", cancel_and_end, task)
 
     async def cancel_and_end(task):
-        await ff.run(task.execution_id).cancel()
+        await ff.run(task.execution_id).cancel(rollback=False)
         await (sim.crash() if worker == "dies" else task.step("refused", int))
 
     quota = await ff.create_quota("imports", max_concurrent=1)

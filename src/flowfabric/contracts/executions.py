@@ -394,6 +394,8 @@ class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
     """
     if_waived: Text = ""
     """The effect of a waiver, if only strictness holds the execution back."""
+    expects_cleanup: bool = False
+    """Whether the handler has been left inside a block with clean-up steps, which a cancellation must run."""
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):

@@ -310,8 +310,6 @@ class RecordStepArgs(Command[RecordStepResult]):
     """The step to report in a ``step_undone`` event, unless this entry is already recorded."""
     background_failure: BackgroundFailure | None = None
     """The failure to report in an event of this name, unless this entry is already recorded."""
-    expects_cleanup: bool = False
-    """Whether a cancellation must run clean-up steps, until a wait or a failure says otherwise."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

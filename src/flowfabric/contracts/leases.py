@@ -467,6 +467,10 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
 
     If true, a worker that does neither is taken to be dead, and its execution is reclaimed.
     """
+    kinds_with_task: Kinds = frozenset()
+    """The kinds whose handlers can call steps. If such a run is cancelled or expires, it ends only after the
+    worker has sent ``BeginRollbackArgs``, or the lease has expired.
+    """
     process_kinds: Kinds = frozenset()
     """The kinds whose executions each need a process of the worker's pool."""
     process_limit: Annotated[int, Meta(ge=1, le=CLAIM_BATCH_MAX)] = 1
@@ -518,7 +522,9 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     shielded_ordinals: Annotated[tuple[Ordinal, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
     """The ordinals of ``shielded_steps``, by which the store leaves out those that are recorded by now."""
     expects_cleanup: bool = False
-    """See ``RecordStepArgs``."""
+    """Whether a cancellation must run clean-up steps, until a wait or a failure says otherwise."""
+    only_checks: bool = False
+    """Whether to leave the lease as it is, and only find out whether a renewal would be refused."""
     is_cleaning_up: bool = False
     """Whether a stopped handler is finishing a step or a clean-up block, for which its rollback waits."""
 
@@ -544,7 +550,9 @@ class ReportStopArgs(Command[ReportStopResult]):
     fence: LeaseFence
     has_stopped: bool = True
     cleans_up: bool = False
-    """Whether the handler runs clean-up steps after its run's end, so no replay may keep the journal."""
+    """Whether a stopped handler runs clean-up steps without a record, so no replay may keep the journal."""
+    interrupted_steps: Annotated[tuple[Name, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
+    """The journal names of the steps that a cancellation or an expiry has interrupted."""
 
 
 class LeaseMarkedExpired(Outcome, tag="MarkedExpired"):

@@ -97,6 +97,13 @@ class BeginRollbackArgs(Command[BeginRollbackResult]):
     """Whether the handler has left a clean-up step to the rollback."""
     has_run_blocks: bool = False
     """Whether it has run its clean-up blocks to their ends instead."""
+    needs_rerun: bool | None = None
+    """Whether it has left calls to a re-run, or None if the worker cannot tell.
+
+    If it has not, and nothing is to be undone, the run ends with this report.
+    """
+    is_outlived: bool = False
+    """Whether a thread of the handler is still running, and so keeps the lock and the quota slot."""
 
 
 class CompensationClaimed(Outcome, tag="Claimed"):

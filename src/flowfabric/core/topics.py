@@ -5,6 +5,7 @@ from typing import Final
 lazy from flowfabric.core.events import Family
 
 ENDED: Final = "ended/"
+STOPS: Final = "stops/"
 NOTES: Final = "notes"
 EVENTS: Final = "events"
 """The topic published by every commit that has events, and by every commit of another process."""
@@ -47,6 +48,11 @@ def flow_feed_topic(flow_id: str) -> str:
 def ended_topic(execution_id: str) -> str:
     """Return the topic published when an execution ends."""
     return ENDED + execution_id
+
+
+def stops_topic(worker_instance_id: str) -> str:
+    """Return the topic published when a run that this worker holds is cancelled or expires."""
+    return STOPS + worker_instance_id
 
 
 def value_topic(execution_id: str, signal_id: str | None) -> str:

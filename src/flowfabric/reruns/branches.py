@@ -110,6 +110,7 @@ class Try(CancelScope):
         has_deadline: whether the step has a deadline, which cancels the children that it waits for.
         outlasts_caller: whether the try goes on when the handler cancels its step, which has ``undo=``.
         is_interruptible: whether a cancellation of the run interrupts the try at once, unless it is shielded.
+        is_interrupted: whether that has happened, while the rest of the handler is not cancelled yet.
         is_unrecorded: whether the try cleans up after its run has ended, as the steps inside it then do.
         shielded_task: the asyncio task of this try, if a cancellation of the run waits for it.
         open_waits: the number of waits in such a try.
@@ -119,7 +120,7 @@ class Try(CancelScope):
     """
 
     in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
-    outlasts_caller = is_interruptible = is_unrecorded = False
+    outlasts_caller = is_interruptible = is_interrupted = is_unrecorded = False
     task: asyncio.Task[Any]
     enclosing: tuple[CancelScope, ...] = ()
     shielded_task: asyncio.Task[Any] | None = None

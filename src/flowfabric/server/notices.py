@@ -12,6 +12,7 @@ from functools import reduce
 from typing import Final, NamedTuple
 
 from flowfabric.core.records import Execution, key_for
+from flowfabric.core.topics import stops_topic
 from flowfabric.stores.base import Commit
 from flowfabric.stores.notifications import NO_CHANGE, Notice, digests_of
 from flowfabric.stores.topics import topic_digest, topics_of_commit
@@ -118,29 +119,41 @@ class TopicHistory:
             self._changed = asyncio.Event()
 
 
+class _RemoteWorker(NamedTuple):
+    turns: Subscription
+    stops: Subscription
+    expiry: asyncio.TimerHandle
+
+
 class RemoteWorkers:
-    """The subscriptions of remote workers, which are kept between polls so that no turn is missed."""
+    """The subscriptions of remote workers, which are kept between polls so that no turn or stop is missed."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._kept: dict[tuple[str, str], tuple[Subscription, asyncio.TimerHandle]] = {}
+        self._kept: dict[tuple[str, str], _RemoteWorker] = {}
 
-    async def wait(self, namespace: str, instance_id: str, wait_ms: int) -> bool:
-        """Wait up to ``wait_ms`` for a worker's turn, and return whether the worker should claim.
+    async def wait(self, namespace: str, instance_id: str, wait_ms: int) -> str:
+        """Wait up to ``wait_ms``, and return ``turn`` if the worker should claim, or else an empty text.
 
-        The first poll returns True at once, because work may have arrived before it.
+        ``stop`` says that it should also check its leases. The first poll returns that at once, because
+        anything may have happened before it.
         """
         key, is_new = (namespace, instance_id), (namespace, instance_id) not in self._kept
         if is_new:
             if len(self._kept) >= WORKERS_MAX:
                 self._drop(next(iter(self._kept)))
-            subscription = self._engine.turns.subscribe(namespace, instance_id)
+            turns = self._engine.turns.subscribe(namespace, instance_id)
+            stops = self._engine.notifier.subscribe(stops_topic(instance_id))
+            stops.waker = turns.waker
         else:
-            subscription, expiry = self._kept.pop(key)
+            turns, stops, expiry = self._kept.pop(key)
             expiry.cancel()
         expiry = asyncio.get_running_loop().call_later(wait_ms / 1_000 + KEPT_S, self._drop, key)
-        self._kept[key] = subscription, expiry
-        return is_new or await subscription.wait(wait_ms)
+        self._kept[key] = _RemoteWorker(turns, stops, expiry)
+        if not (is_new or await turns.wait(wait_ms)):
+            return ""
+        has_stops, stops.wakes = is_new or stops.wakes, 0
+        return "stop" if has_stops else "turn"
 
     def close(self) -> None:
         """End all subscriptions."""
@@ -148,6 +161,7 @@ class RemoteWorkers:
             self._drop(key)
 
     def _drop(self, key: tuple[str, str]) -> None:
-        subscription, expiry = self._kept.pop(key)
+        turns, stops, expiry = self._kept.pop(key)
         expiry.cancel()
-        self._engine.notifier.unsubscribe(subscription)
+        self._engine.notifier.unsubscribe(turns)
+        self._engine.notifier.unsubscribe(stops)

@@ -4,6 +4,7 @@ from collections.abc import Collection
 from typing import Final
 from zlib import crc32
 
+from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.events import Event, Family
 from flowfabric.core.indexes import WORKER_LANES
 from flowfabric.core.records import (
@@ -30,17 +31,19 @@ from flowfabric.core.topics import (
     flow_feed_topic,
     flow_topic,
     journal_topic,
+    stops_topic,
     value_topic,
 )
 lazy from flowfabric.stores.base import Change, Commit
 
 _EXECUTION: Final = key_for(Execution, "")
 _WORKER: Final = key_for(WorkerRegistration, "")
+_STOPPED: Final = (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
 
 
 def topics_of_commit(commit: Commit) -> set[str]:
     """Return the topics that a commit affects, except those of queues and duties."""
-    topics = topics_of_events(commit.events)
+    topics = topics_of_events(commit.events) | stops_of_commit(commit)
     reported = {event.execution_id for event in commit.events}
     for change in commit.changes:
         record = change.record
@@ -64,6 +67,23 @@ def topics_of_commit(commit: Commit) -> set[str]:
             topics.add(RETENTION_PERIODS)
     for frame in commit.appends:
         topics.add(execution_topic(frame.stream.partition("/")[0]))
+    return topics
+
+
+def stops_of_commit(commit: Commit) -> set[str]:
+    """Return the topics of the workers whose running handlers a commit cancels or lets expire."""
+    topics = set()
+    for change in commit.changes:
+        before, after = change.before, change.record
+        if type(before) is not Execution or type(after) is not Execution or before.lease is None:
+            continue
+        # The end of a rollback is its own worker's report.
+        if (rollback := after.rollback) is not None and before.rollback is None:
+            is_stopped = rollback.outcome in _STOPPED
+        else:
+            is_stopped = after.outcome in _STOPPED and not (rollback and rollback.is_finished)
+        if is_stopped:
+            topics.add(stops_topic(before.lease.worker_instance_id))
     return topics
 
 

@@ -110,6 +110,7 @@ class PausedRun:
         self, lease: Lease, slot: WorkerSlot, threads: set[object] | None, new_entries: Sequence[JournalEntry]
     ) -> None:
         """Continue the handler under a new lease and in a new slot."""
+        lease.run, lease.is_awaited, lease.needs_rerun, lease.has_begun_calls = self._run, True, False, True
         self._run.move_to(slot, threads)
         self._journal.move_to(lease, new_entries)
         self._gate.resume()

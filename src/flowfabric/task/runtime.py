@@ -1,7 +1,6 @@
 """The runtime of one handler run: the state behind ``Task``, on which the modules in ``calls`` work."""
 
 import asyncio
-import functools
 import inspect
 import sys
 import threading
@@ -24,7 +23,6 @@ from flowfabric.handlers import Handler
 from flowfabric.handlers.dependencies import Dependency
 from flowfabric.handlers.failures import Ending
 from flowfabric.reruns.branches import Branch, BranchingRun, Try, is_inside_step
-from flowfabric.reruns.lifetimes.cleanups import is_in_cleanup_step
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.reruns.sync.threads import CallingThread
@@ -157,17 +155,6 @@ class Runtime:
     def outside_ids(self) -> frozenset[int]:
         """The ids of the dependencies and of the handler's closure cells, which no fingerprint covers."""
         return self._current_sources().outside_ids() if self.claim.journal_format >= FORMAT_5 else frozenset()
-
-    @Part
-    def has_cleanup_steps(self) -> bool:
-        """Whether a cancellation must wait for the running handler, and then run its clean-up blocks.
-
-        If so, the lease learns how to tell that a step of such a block is running.
-        """
-        if self.claim.has_earlier_rules or not self._deployment.has_cleanup_steps:
-            return False
-        self.leased.lease.is_in_cleanup_step = functools.partial(is_in_cleanup_step, self.run)
-        return True
 
     @Part
     def _basis(self) -> int:

@@ -2,10 +2,13 @@
 
 Handlers keep running while the store is unreachable. An expired lease remains valid until another worker
 takes over the execution. After that, the next renewal is refused.
+
+A cancellation is announced by a notice. If that is lost, the next renewal or write shows it.
 """
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -13,11 +16,13 @@ from typing import Any, Final
 from flowfabric import errors
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.leases import ClaimedWork, LeaseRenewed
+from flowfabric.core.topics import stops_topic
 from flowfabric.engine.outages import is_outage
-from flowfabric.task.leases.lease import Lease, Phase, Stop
+from flowfabric.task.leases.lease import Lease, Phase, Stop, shows_end_of_run
 from flowfabric.task.leases.logs import HELD_AT_RENEWAL_S
 from flowfabric.task.leases.pool_wait import PoolWait
 lazy from flowfabric.engine.interface import AnyEngine
+lazy from flowfabric.engine.notifications.notifier import Subscription
 lazy from flowfabric.task.leases.outages import Outage
 
 log = logging.getLogger("flowfabric.worker")
@@ -33,6 +38,8 @@ LIMIT_SLACK_S: Final = 0.02
 """How long a worker waits past a time limit, so that the limit has also passed on the store's clock."""
 NOTICE_S: Final = 3.0
 """How long before the timeout in the store a worker reports that a wait for a pool process has moved it."""
+REST_S: Final = 0.25
+"""The pause after a needless check of all leases, which any notice of unknown content causes."""
 LATE_RENEWAL: Final = (
     "leases could not be renewed in time; the store is slow, or an open transaction has signalled one of "
     "the leased runs"
@@ -55,11 +62,15 @@ class Heartbeat:
         self._namespace = namespace
         self._outage = outage
         self._held: dict[str, Lease] = {}
+        self._stops: Subscription | None = None
+        self._checked_at = -math.inf
 
     def hold(self, claim: ClaimedWork, asked_at: float) -> Lease:
         """Start renewing a lease, and watching its time limits. ``asked_at`` is as for ``Lease``."""
         lease = Lease(claim, asked_at)
         self._held[claim.lease_id] = lease
+        if asked_at <= self._checked_at and self._stops is not None:
+            self._stops.event.set()  # The notice of its cancellation may have overtaken the claim's answer.
         if claim.attempt_timeout_at is not None:
             lease.pool_wait = PoolWait()
             lease.timed_out_at = (
@@ -130,6 +141,32 @@ class Heartbeat:
             self.beat_at = time.monotonic()
             await self.renew_due()
             await asyncio.sleep(self.beat_s)
+
+    async def watch_stops(self, instance_id: str) -> None:
+        """Check the leases whenever a notice says that one may have been cancelled, until cancelled."""
+        with self._engine.notifier.subscribe(stops_topic(instance_id)) as self._stops:
+            while True:
+                await self._stops.wait(None)
+                self._checked_at = time.monotonic()
+                leases = [one for one in self._held.values() if one.is_open and one.stop_reason is None]
+                if leases and not await self._check(leases):
+                    await asyncio.sleep(REST_S)
+
+    async def _check(self, leases: Sequence[Lease]) -> bool:
+        """Stop the handlers of cancelled or expired runs, and return whether there were any."""
+        checks = [one.check() for one in leases]
+        try:
+            answers = await self._engine.execute_many(checks, namespace=self._namespace)
+        except Exception:  # noqa: BLE001 - the renewals report an outage, and find the cancellation later
+            return False
+        stopped = [
+            (lease, answer)
+            for lease, answer in zip(leases, answers, strict=True)
+            if isinstance(answer, errors.StateRefusal) and shows_end_of_run(answer)
+        ]
+        for lease, refusal in stopped:
+            lease.refuse_renewal(refusal)
+        return bool(stopped)
 
     async def renew_due(self) -> None:
         """Renew the leases that are due.
@@ -210,15 +247,17 @@ def _watch_limits(heartbeat: Heartbeat, lease: Lease, passed_s: float | None) ->
     if claim.attempt_timeout_at is not None and lease.pool_wait is not None:
         uncounted_ms = lease.pool_wait.total_ms + lease.paused_ms
         limits.append((claim.attempt_timeout_at + uncounted_ms, Stop.ATTEMPT_TIMEOUT))
-    # During a shielded step, the deadline is left to the store's timer, which acts like a cancellation.
-    if claim.execution_deadline_at is not None and not lease.shields:
+    if claim.execution_deadline_at is not None and lease.pending_stop is None:
         limits.append((claim.execution_deadline_at, Stop.EXECUTION_DEADLINE))
     if not limits:
         return
     instant, reason = min(limits)
     limit_s = _seconds_until(claim, instant)
     if passed_s is not None and limit_s <= passed_s:
-        lease.stop(reason)
+        if reason is Stop.ATTEMPT_TIMEOUT:
+            lease.stop(reason)
+        elif lease.stop_after_steps(reason):
+            _watch_limits(heartbeat, lease, passed_s)  # The attempt's timeout still interrupts those steps.
         return
     left_s = limit_s - (passed_s or 0)
     lease.limit_at += left_s

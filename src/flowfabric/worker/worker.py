@@ -434,6 +434,9 @@ class Worker:
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
         chores = [asyncio.create_task(self._watch_slots(), name="flowfabric slots")]
+        chores.append(
+            asyncio.create_task(self._heartbeat.watch_stops(self.instance_id), name="flowfabric stops")
+        )
         chores += self._watch_lifetime(started_at)
         if self._sweeps_blobs and self._engine.codecs is not None:
             chores.append(asyncio.create_task(sweep_daily(self._engine)))
@@ -840,6 +843,7 @@ class Worker:
             journal_formats=ALL_FORMATS,
             edition=EDITION,
             kinds=frozenset(handlers) or NO_KINDS,
+            kinds_with_task=frozenset(kind for kind, handler in handlers.items() if handler.takes_task),
             process_kinds=frozenset(kind for kind, handler in handlers.items() if handler.process),
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )

@@ -1,12 +1,15 @@
 """A rollback gets past the notes, tags and usage reports that a deployment has added."""
 
 import asyncio
+from contextvars import Context
 
 import pytest
 
 from flowfabric import FlowFabric, FlowFabricError, Task
 from flowfabric.codec.encryption import Encrypt
+from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.spending import ReadCostArgs
+from flowfabric.task.base import runtime_of
 from flowfabric.testing import simulate
 from tests.support.simulations import also_served
 
@@ -15,6 +18,15 @@ ADDITIONS = {
     "tags": lambda task: task.set_tags({"phase": "new"}),
     "usage": lambda task: task.report_usage(tokens=1),
 }
+
+
+async def stop_here(task):
+    """Cancel the run between two calls. The rollback's re-run goes on to the next one."""
+    if runtime_of(task).claim.rollback is None:
+        cancel = CancelExecutionArgs(execution_id=task.execution_id, reason="")
+        engine = runtime_of(task).leased.engine
+        await asyncio.create_task(engine.execute(cancel), context=Context())
+        await asyncio.Future()
 
 
 def shop(done, add=None, places=(), *, strict=True):
@@ -109,13 +121,11 @@ async def test_a_rollback_that_has_reached_all_records_stops_at_a_new_note():
     @ff.handler
     async def order(task: Task):
         await task.on_rollback("refund", done.append, "refund")
-        await task.step("stop", stop, task.execution_id)
+        await task.step("stop", int)
+        await stop_here(task)
         await task.note(phase="shipping")
         await task.on_rollback("recall", done.append, "recall")
         await task.step("ship", done.append, "ship")
-
-    async def stop(run_id) -> None:
-        await ff.run(run_id).cancel()
 
     async with simulate(ff):
         run = await ff.submit(order)
@@ -135,9 +145,6 @@ async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_d
     def orders(*, can_refund):
         ff = FlowFabric("memory://")
 
-        async def stop(run_id) -> None:
-            await ff.run(run_id).cancel()
-
         @ff.handler(retries=1, backoff=1)
         async def order(task: Task):
             def refund():
@@ -152,7 +159,8 @@ async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_d
                 raise
             status = "paid"
             await task.with_options(backoff=60).on_rollback("refund", refund)
-            await task.step("stop", stop, task.execution_id)
+            await task.step("stop", int)
+            await stop_here(task)
             await task.note(phase="shipping")
             status = "shipping"
             await task.step("ship", done.append, "ship")
@@ -200,15 +208,13 @@ async def refunds_after_a_deployment(body, ends="cancelled"):
                 raise ConnectionError
             done.append("refund")
 
-        async def stop(run_id) -> None:
-            await ff.run(run_id).cancel()
-
         @ff.handler
         async def order(task: Task):
             async def ship(*, sleeps=True):
                 if sleeps:
                     await task.sleep(1)
-                await task.step("stop", stop, task.execution_id)
+                await task.step("stop", int)
+                await stop_here(task)
                 await task.note(phase="shipping")
                 await task.on_rollback("recall", done.append, "recall")
                 await task.step("ship", done.append, "ship")
@@ -424,7 +430,8 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
                 await label("removed compensation")
                 await task.gather(label("removed in a member"))
                 await take_time(task, pause)
-                await task.step("pack", lambda: ff.run(task.execution_id).cancel())
+                await task.step("pack", int)
+                await stop_here(task)
                 await task.note(phase="shipping")
                 phase = "shipping"
                 await task.on_rollback("recall", done.append, "recall")
@@ -462,7 +469,8 @@ async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it
             await task.note(phase="shipping")
             phase = "shipping"
 
-        await task.step("pack", lambda: ff.run(task.execution_id).cancel())
+        await task.step("pack", int)
+        await stop_here(task)
         await {"handler": lambda call: call, "member": task.gather, "task": asyncio.gather}[place](ship())
 
     view = await (await ff.submit(order)).wait()

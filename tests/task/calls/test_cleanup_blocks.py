@@ -12,6 +12,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors, quorum, step
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls import rollback as rollbacks
+from flowfabric.task.leases import grace
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.editions import earlier_workers
@@ -701,17 +702,21 @@ async def test_a_cancellation_during_a_sync_step_runs_the_block(ff, sim, do_sync
     assert (await run.state(), did) == ("cancelled", ["hold", "free"] if rollback else ["hold"])
 
 
-async def test_a_call_other_than_a_step_gets_a_warning_if_the_run_has_ended_at_once(ff, sim):
+async def test_a_block_may_wait_after_a_cancellation_in_the_first_step(ff, sim, do, did):
+    async def charge():
+        await run.cancel("unwanted")
+        await asyncio.Future()
+
     @ff.handler
     async def job(task: Task):
         try:
-            await task.step("charge", lambda: run.cancel("unwanted"))
+            await task.step(charge)
         finally:
-            await task.sleep(1)
+            await task.sleep(60)
+            await do("free")
 
     run = await ff.submit(job, delay=1)
-    await sim.advance(1)
-    assert "cleanup_skippable" in [one.code for one in sim.warnings]
+    assert ((await run.wait()).public_state, did, sim.warnings) == ("cancelled", ["free"], [])
 
 
 @pytest.mark.parametrize("undo", [[], ["refund"]])
@@ -731,7 +736,7 @@ async def test_usage_that_a_block_reports_counts_once(ff, sim, did, undo):
     assert (await run.state(), (await ff.budget("tokens").status()).usage) == ("cancelled", {"tokens": 1})
 
 
-async def test_a_thread_that_outlives_its_cancelled_run_runs_its_block(ff, sim, did, caplog):
+async def test_a_thread_that_outlasts_the_grace_runs_its_block(ff, sim, did, caplog):
     @ff.handler
     def job(task: SyncTask):
         try:
@@ -745,7 +750,7 @@ async def test_a_thread_that_outlives_its_cancelled_run_runs_its_block(ff, sim, 
     await run.cancel()
     await until(lambda: "is stopped" in caplog.text)
     may_end.set()
-    assert await until(lambda: did) == ["free"]
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["free"])
     with pytest.raises(errors.ReplayNotAllowed, match="undone"):
         await run.replay(keep_journal=True)
 
@@ -772,8 +777,8 @@ async def test_a_cancellation_lets_a_running_step_of_the_block_finish(ff, sim, d
     async def free():
         did.append("begun")
         await run.cancel("unwanted")
-        await until(lambda: runtime_of(tasks[0]).leased.lease.stop_reason)
-        await asyncio.sleep(0.02)
+        await until(lambda: runtime_of(tasks[0]).leased.lease.has_run_ended)
+        await asyncio.sleep(3 * grace.GRACE_S)
         did.append("ended")
 
     @ff.handler
@@ -956,7 +961,8 @@ def cancel_guarded(request, ff, sim, do):
                 else:
                     await task.step("work", asyncio.Event().wait)
             finally:
-                await task.note(stage="freeing")  # It leaves a running handler's block to the re-run.
+                await task.note(stage="freeing")
+                await task.sleep(0)  # It leaves a running handler's block to the re-run.
                 await do("free")
 
         is_inside = asyncio.Event()

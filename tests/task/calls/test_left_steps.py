@@ -169,10 +169,12 @@ async def a_note_after_the_registration_still_stops_the_handler(t):
     await t.register("never")
 
 
-@program("+a")
-async def so_does_a_note_after_a_later_step(t):
+@program("+a -later")
+async def a_note_after_the_step_that_the_cancellation_meets_passes(t):
     await t.book("a")
     await t.task.step("cancel", t.cancel)
+    await t.note()
+    await t.register("later")
     await t.note()
     await t.register("never")
 

@@ -80,8 +80,9 @@ async def test_an_outcome_after_the_limit_counts_and_is_reported(
     ("lease_ttl", "cleanup_s", "undo_s", "warnings"), [(1, 1, 0, 1), (1, 2, 0.5, 1), (3, 0, 0, 0)]
 )
 async def test_a_cancelled_step_that_outlasts_its_lease_is_reported(
-    ff, caplog, *, lease_ttl, cleanup_s, undo_s, warnings
+    ff, caplog, monkeypatch, *, lease_ttl, cleanup_s, undo_s, warnings
 ):
+    monkeypatch.setattr("flowfabric.task.leases.lease.CLEANUP_S", 0)
     began = asyncio.Event()
 
     async def work():

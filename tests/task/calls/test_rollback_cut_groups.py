@@ -19,12 +19,6 @@ def _late_cancellation(monkeypatch):
     monkeypatch.setattr(groups, "POLL_S", 0.1)
 
 
-@pytest.fixture(autouse=True)
-def _no_background_renewal(monkeypatch):
-    """A renewal that finds the run cancelled stops the whole handler, so no group is cut short alone."""
-    monkeypatch.setattr("flowfabric.testing.simulation.runner.CHORES_S", 3_600)
-
-
 async def in_asyncio(*functions):
     async with asyncio.TaskGroup() as group:
         for function in functions:
@@ -85,17 +79,25 @@ async def reports(sim, run):
     return [one.data["call"] for one in events if one.name == "doubtful_compensation"]
 
 
-@pytest.mark.parametrize("stop", ["sibling", "cancel"])
 @pytest.mark.parametrize("grouped", [in_asyncio, in_anyio, in_a_task])
 @pytest.mark.parametrize("strict", [False, True])
-async def test_it_runs_with_a_report_unless_the_app_is_strict(simulating, grouped, stop, strict):
-    ff, did = shop(grouped, stop, strict=strict)
+async def test_it_runs_with_a_report_unless_the_app_is_strict(simulating, grouped, strict):
+    ff, did = shop(grouped, "sibling", strict=strict)
     async with simulating(ff) as sim:
         run = await ff.submit("order")
         view = await run.wait()
         refunds = [] if strict else ["refund"]
         assert (did, await reports(sim, run)) == ([*refunds, "uncheck", "first"], refunds)
         assert (view.failure_category == "rollback_failed") is strict
+
+
+@pytest.mark.parametrize("grouped", [in_asyncio, in_anyio, in_a_task])
+async def test_a_cancellation_cuts_no_group_short_alone(simulating, grouped):
+    ff, did = shop(grouped, "cancel", strict=True)
+    async with simulating(ff) as sim:
+        run = await ff.submit("order")
+        assert (await run.wait()).public_state == "cancelled"
+        assert (did, await reports(sim, run)) == (["uncheck", "first"], [])
 
 
 @pytest.mark.slow
@@ -108,14 +110,15 @@ async def test_a_task_that_is_started_after_the_group_follows_it_too(simulating)
 
 @also_served
 async def test_only_a_replay_with_trust_runs_it(simulating):
-    ff, did = shop(in_asyncio, "cancel", strict=True)
+    ff, did = shop(in_asyncio, "sibling", strict=True)
     async with simulating(ff):
         run = await ff.submit("order")
         assert "'refund' follows a task group" in (await run.wait()).failure_reason
         await run.replay(keep_journal=True)
         assert (await run.wait()).failure_category == "rollback_failed"
         await run.replay(trust_journal=True)
-        assert (await run.wait()).public_state == "cancelled"
+        assert "ConnectionError" in (await run.wait()).failure_reason
+        assert (await run.view()).failure_category != "rollback_failed"
     assert did == ["uncheck", "first", "refund"]
 
 

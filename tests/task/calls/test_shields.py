@@ -226,12 +226,22 @@ def _no_background_renewal(monkeypatch):
 
 
 @pytest.mark.usefixtures("_no_background_renewal")  # It must precede `sim`, which starts the renewals.
-async def test_a_step_without_a_shield_that_succeeds_too_late_is_named(ff, sim, airline):
-    @ff.handler
-    async def trip(task: Task) -> None:
-        await task.step("book", airline.reserve, "slow")
+async def has_ended(run):
+    return await run.state() == "cancelled"
 
-    await airline.cancel(await ff.submit(trip))
+
+async def test_a_step_without_a_shield_that_succeeds_too_late_is_named(ff, sim):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @ff.handler
+    def trip(task: SyncTask) -> None:
+        task.step("book", lambda: has_begun.set() or may_end.wait(30))
+
+    run = await ff.submit(trip)
+    await until(has_begun.is_set)
+    await run.cancel()
+    await until(lambda: has_ended(run))
+    may_end.set()
     [warning] = await until(lambda: sim.warnings)
     assert (warning.code, "'book'" in warning.message, "shield" in warning.message) == (
         "step_after_end",

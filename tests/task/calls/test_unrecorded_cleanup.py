@@ -20,7 +20,7 @@ def until_cancelled(task):
 
 
 class Seats:
-    """A dependency, in which the worker cannot find the clean-up block before it runs."""
+    """A dependency with a clean-up block."""
 
     def __init__(self, did):
         self.did = did
@@ -65,25 +65,40 @@ async def closing(ff, sim, did):
 
 
 @also_served
-async def test_a_thread_does_not_clean_up_what_a_replay_has_taken_over(closing, did):
+async def test_no_replay_overtakes_the_clean_up_of_a_thread(closing, did):
     run, seats = closing
-    await run.replay(keep_journal=True)
+    with pytest.raises(errors.ExecutionNotTerminal):
+        await run.replay(keep_journal=True)
     seats.may_close.set()
-    assert (await run.wait()).public_state == "completed"
-    await until(seats.is_closed.is_set)
-    assert did == ["hold", "ship", "free", "tell"]
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["hold", "free", "tell"])
+    with pytest.raises(errors.ReplayNotAllowed, match="undone"):
+        await run.replay(keep_journal=True)
 
 
-async def test_the_store_is_told_once_of_all_clean_up_steps(closing, did, monkeypatch):
-    (run, seats), report, told = closing, LeasedEngine.report, []
+async def test_the_store_is_told_once_of_all_clean_up_steps_inside_a_step(ff, sim, did, monkeypatch):
+    report, told = LeasedEngine.report, []
 
     def counting(self, command):
         told.append(isinstance(command, ReportStopArgs) and command.cleans_up)
         return report(self, command)
 
+    async def rent(task):
+        await task.step("hold", did.append, "hold")
+        try:
+            await asyncio.Future()
+        finally:
+            await task.step("free", did.append, "free")
+            await task.step("tell", did.append, "tell")
+
+    @ff.handler
+    async def job(task: Task):
+        await task.step(rent, task)
+
     monkeypatch.setattr(LeasedEngine, "report", counting)
-    seats.may_close.set()
-    await until(seats.is_closed.is_set)
+    run = await ff.submit(job)
+    await until(lambda: did)
+    await run.cancel()
+    await run.wait()
     assert (did, sum(told)) == (["hold", "free", "tell"], 1)
     with pytest.raises(errors.ReplayNotAllowed, match="undone"):
         await run.replay(keep_journal=True)

@@ -16,7 +16,9 @@ async def test_a_refused_command_is_not_reported_as_done(ff, sim, has_log):
     async def lose_the_lease(execution_id):
         if has_log:
             logging.getLogger(__name__).warning("this record is sent with the step")
-        await sim.engine.execute(CancelExecutionArgs(execution_id=execution_id, reason="enough"))
+        await sim.engine.execute(
+            CancelExecutionArgs(execution_id=execution_id, reason="enough", rollback=False)
+        )
 
     @ff.handler
     async def work(task: Task):

@@ -66,11 +66,11 @@ def outcome_words(state: str) -> str:
 
 
 def left_steps_words(steps: Sequence[LeftStep]) -> str:
-    """Return the sentences that name the shielded steps which a run has left."""
+    """Return the sentences that name the steps which a run has left."""
     sentences = []
     if names := [str(step) for step in steps if step.is_interrupted]:
         subject = f"steps {listing(names)} were" if names[1:] else f"step {names[0]} was"
-        sentences.append(f"The shielded {subject} interrupted, and may have had an effect.")
+        sentences.append(f"The {subject} interrupted, and may have had an effect.")
     if names := [str(step) for step in steps if not step.is_interrupted]:
         noun = "steps" if names[1:] else "step"
         sentences.append(

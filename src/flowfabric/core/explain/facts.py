@@ -103,7 +103,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     pause_ends_at: int | None = None
     """The end of the pause after a provider's refusal, if the execution is waiting for that."""
     left_steps: tuple[LeftStep, ...] = ()
-    """The shielded steps that are not undone, if the execution has ended."""
+    """The steps that were interrupted, or are shielded and not undone, if the execution has ended."""
     workers: tuple[WorkerRegistration, ...] = ()
     """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None

@@ -89,6 +89,8 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     """Whether a shielded step has started under this lease, so that the run ends only after its handler."""
     shielded_steps: tuple[str, ...] = ()
     """The journal names of the shielded steps that are known to be running."""
+    takes_task: bool = False
+    """Whether the handler can call steps, so that a cancellation or an expiry waits for its report."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
@@ -682,6 +684,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether a worker has seen a clean-up call, and no step has ended since."""
     has_cleaned_up: bool = False
     """Whether a clean-up block has recorded work after a stop, so that no replay may keep the journal."""
+    interrupted_steps: tuple[str, ...] = ()
+    """The journal names of the steps that the latest cancellation or expiry has interrupted."""
 
     def __post_init__(self) -> None:
         if self.tags:

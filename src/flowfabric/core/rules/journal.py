@@ -158,7 +158,7 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
             note_entry(work, execution, entry)
         if (failed_try or execution.failing) and not must_stop:
             _update_failing(work, args, entry)
-        if (step and step.expects_cleanup) or execution.expects_compensation or execution.rollback:
+        if execution.expects_compensation or execution.rollback:
             _update_cleanup(work, work.execution(args.execution_id), role, step)
         if execution.has_unchecked_input and execution.rollback is None:
             work.edit(execution).has_unchecked_input = False
@@ -178,11 +178,9 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
 
 def _update_cleanup(work: Work, execution: Execution, role: str, step: RecordStepArgs | None) -> None:
     """Update ``expects_cleanup``, ``has_seen_cleanup`` and ``has_cleaned_up`` for a new entry."""
-    is_expected = step is not None and step.expects_cleanup
-    has_opened = execution.is_opening and role in (Role.STEP, Role.SLEEP, Role.TRY)
-    if has_opened or (is_expected and not execution.expects_cleanup):
+    if execution.is_opening and role in (Role.STEP, Role.SLEEP, Role.TRY):
         execution = work.edit(execution)
-        execution.expect_cleanup(is_expected=is_expected)
+        execution.expect_cleanup(is_expected=False)
     if execution.has_seen_cleanup and role in (*CLEANUP_ROLES, Role.FAILURE):
         execution = work.edit(execution)
         execution.has_seen_cleanup = False  # The handler has reached the block, or may have left it.

@@ -151,7 +151,10 @@ def _check_owner(work: Work, execution: Execution, args: AppendFrameArgs) -> Non
     lease, attempt = execution.lease, execution.attempt
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None or attempt is None:
         raise errors.StreamClosed(
-            execution_id=args.execution_id, attempt_index=args.attempt_index, lifecycle_phase=execution.phase
+            execution_id=args.execution_id,
+            attempt_index=args.attempt_index,
+            lifecycle_phase=execution.phase,
+            terminal_outcome=execution.outcome,
         )
     held = (lease.lease_id, lease.epoch, attempt.attempt_id, attempt.attempt_index)
     claimed = (args.lease_id, args.lease_epoch, args.attempt_id, args.attempt_index)

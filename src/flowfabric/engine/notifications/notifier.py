@@ -9,10 +9,10 @@ from contextlib import suppress
 from typing import Final, Protocol, Self
 
 from flowfabric.core.indexes import DUE_EXECUTION, ELIGIBLE, LANES, NAMES, OUTBOX, SEPARATOR, IndexRow
-from flowfabric.core.topics import DUTY_RANKS, EVENTS
+from flowfabric.core.topics import DUTY_RANKS, EVENTS, STOPS
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.notifications.topics import CLAIMABLE, DUE, FOREIGN, claimable_topic, due_topic
-from flowfabric.stores.topics import topic_digest, topics_of_commit
+from flowfabric.stores.topics import stops_of_commit, topic_digest, topics_of_commit
 lazy from flowfabric.stores.base import Commit
 
 SCOPES_MAX: Final = 4_096
@@ -29,6 +29,9 @@ _DUE: Final = frozenset(name for name in NAMES if name.startswith("due_"))
 
 def _kind_of(topic: str) -> str:
     return topic.partition("/")[0]
+
+
+_DUTIES, _CLAIMS, _STOPS = map(_kind_of, (DUE, CLAIMABLE, STOPS))
 
 
 class Notifier:
@@ -67,6 +70,8 @@ class Notifier:
         """Wake the subscribers of all topics that a commit affects."""
         if self.has_waiters:
             self.publish(topics_of_commit(commit))
+        elif stops := stops_of_commit(commit):
+            self.publish(stops)
         for index, _, sort, _ in commit.rows_added:
             # Skip outbox entries that are already due. The outbox dispatcher handles them right after the
             # commit, and wakes the duty itself if any are left over.
@@ -119,7 +124,8 @@ class Notifier:
     @property
     def has_waiters(self) -> bool:
         """Whether there is a subscriber other than a worker or a duty."""
-        return len(self._waiters) > self._kinds[_kind_of(DUE)] + self._kinds[_kind_of(CLAIMABLE)]
+        kinds = self._kinds
+        return len(self._waiters) > kinds[_DUTIES] + kinds[_CLAIMS] + kinds[_STOPS]
 
     def subscribers(self, topic: str) -> Collection[Subscription]:
         """Return a live view of the subscriptions to a topic."""

@@ -39,7 +39,7 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
-from flowfabric.core.state import is_eligible
+from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.budgets import load_awaited_budget
@@ -112,7 +112,10 @@ async def explain_execution(
         budget=await load_awaited_budget(engine, execution),
         next_try=next((entry for entry in awaited if entry.failed_try), None),
         pause_ends_at=next((entry.wake_at for entry in awaited if not entry.failed_try), None),
-        left_steps=await _left_steps(engine, execution),
+        left_steps=with_lost_steps(
+            await _left_steps(engine, execution),
+            execution.interrupted_steps if is_terminal(execution) else (),
+        ),
         lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
         deadlock=await find_deadlock(store, execution) if uses_lock else (),
         lost_wait=await lost_wait(store, execution),

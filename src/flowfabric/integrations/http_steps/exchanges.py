@@ -58,6 +58,7 @@ from flowfabric.integrations.http_steps.resends import (
 from flowfabric.integrations.http_steps.responses import build_response
 from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer, unsent_errors
+from flowfabric.reruns.branches import current_tries
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.integration import PAUSE_NAME, Integration, PaidCall, UnrecordedAnswer, Variant
@@ -256,6 +257,7 @@ class Exchange:
         """Send the request under a reservation, and return the response if it is complete and no error."""
         library, request = self._library, self._request
         reserve = reservation_for(self._run, request, self._settings.reserve)
+        current_tries()[-1].is_interruptible |= asks_model(request.method, request.url.path)
         async with self._run.paid_call(self._identity.label, reserve, request.url.netloc.decode()) as paid:
             broken = None
             try:

@@ -9,6 +9,7 @@ Python version can only make the answer more cautious.
 import asyncio
 import dis
 import gc
+import sys
 from collections import ChainMap
 from collections.abc import Iterator
 from functools import lru_cache
@@ -16,13 +17,16 @@ from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameTy
 from typing import Any, Final
 
 from flowfabric.reruns.awaits import GENERATOR_STEPS
-from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper
+from flowfabric.reruns.branches import Branch, BranchingRun, CoroutineWrapper
 from flowfabric.reruns.lifetimes.blocks import (
     EXIT_METHODS,
+    frames_of_caller,
     frames_of_task,
     frames_of_thread,
     frames_outside_steps,
     is_in_block,
+    is_unwinding,
+    own_frames,
 )
 
 DottedName = tuple[str, ...]
@@ -132,6 +136,35 @@ def is_in_cleanup_step(run: BranchingRun) -> bool:
         for frame in frames_outside_steps(task)
         if not str(frame.f_globals.get("__name__")).startswith("anyio.")
     )
+
+
+def is_cleanup_call(branch: Branch) -> bool:
+    """Return whether a branch makes its current call in a clean-up block, or while it unwinds."""
+    thread = branch.calling_thread
+    if is_unwinding(sys.exception() or branch.exception):
+        return True
+    if branch.is_in_step:
+        return is_in_block(frames_of_caller(thread))
+    return is_in_block(own_frames(sys._getframe()) if thread is None else frames_of_thread(thread))  # noqa: SLF001 - it is documented
+
+
+def has_thread_in_block(run: BranchingRun) -> bool:
+    """Return whether a thread of the handler, apart from its steps, is before or in a clean-up block."""
+    for thread in {run.caller, *(branch.caller for branch in run.threads if not branch.is_in_step)}:
+        for frame in reversed(list(frames_of_thread(thread))) if isinstance(thread, int) else ():
+            if frame.f_globals.get("__name__") in ("threading", "queue"):
+                continue
+            if _is_in_call(frame):
+                break
+            if _intercepts_interrupts(frame) or is_in_block([frame]):
+                return True
+    return False
+
+
+def _is_in_call(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code.co_qualname != "CallingThread.call":
+        frame = frame.f_back
+    return frame is not None
 
 
 def _thread_frames(run: BranchingRun) -> Iterator[FrameType]:

@@ -25,7 +25,7 @@ lazy from flowfabric.task.journal.cleanup import RollbackCleanup
 lazy from flowfabric.task.runtime import Runtime
 
 PATIENCE_S: Final = 30.0
-"""How long a cancelled handler with clean-up steps may work between two calls, or to reach its block."""
+"""How long a cancelled handler with clean-up blocks may work between two calls, or to reach its block."""
 GRACE_S: Final = 1.0
 """The same limit for any other handler, which may hang at the point where it was originally cancelled."""
 BLOCK: Final = "finally"
@@ -88,7 +88,8 @@ async def clean_up(runtime: Runtime, handler: asyncio.Task[None], raised: BaseEx
     # A re-run that gets further than the handler did may rightly leave the block without a call.
     is_owed = runtime.claim.has_seen_cleanup and _falls_short(runtime, handler, raised)
     if cleanup.begin():
-        await _until_at_rest(runtime, cleanup, [handler])
+        await _until_at_rest(runtime, cleanup, [handler], has_blocks=True)
+    has_blocks = bool(cleanup_place(runtime.run))
     replay.is_stopped = True
     # A sync handler's task only waits for its thread, whose current call has a task of its own.
     is_sync = journal.handler is not None and not journal.handler.is_async
@@ -107,7 +108,7 @@ async def clean_up(runtime: Runtime, handler: asyncio.Task[None], raised: BaseEx
                 task.cancel()
                 done_with.add(task)
                 cancelled.append(task)
-        await _until_at_rest(runtime, cleanup, cancelled)
+        await _until_at_rest(runtime, cleanup, cancelled, has_blocks=has_blocks)
         if not depths:
             break
     for task in cleanup.abandoned:
@@ -120,7 +121,9 @@ async def clean_up(runtime: Runtime, handler: asyncio.Task[None], raised: BaseEx
         compensations.cleanup_failures = [(BLOCK, _require_block(runtime, raised))]
 
 
-async def _until_at_rest(runtime: Runtime, cleanup: RollbackCleanup, tasks: list[asyncio.Task[Any]]) -> None:
+async def _until_at_rest(
+    runtime: Runtime, cleanup: RollbackCleanup, tasks: list[asyncio.Task[Any]], *, has_blocks: bool
+) -> None:
     """Wait until no clean-up call is open, and the handler has ended, is blocked or has taken too long."""
     run, since, pause_s, rests = runtime.run, time.monotonic(), POLL_S, 0
     # A single look may fall between the end of a branch and the wake-up of its group.
@@ -132,8 +135,7 @@ async def _until_at_rest(runtime: Runtime, cleanup: RollbackCleanup, tasks: list
         if cleanup.open_calls:
             since, rests, pause_s = time.monotonic(), 0, min(2 * pause_s, POLL_S_MAX)
             continue
-        has_steps = cleanup.has_calls or runtime.has_cleanup_steps
-        is_late = time.monotonic() - since > (PATIENCE_S if has_steps else GRACE_S)
+        is_late = time.monotonic() - since > (PATIENCE_S if cleanup.has_calls or has_blocks else GRACE_S)
         is_busy = run.has_busy_steps() or any(
             run.state_of(task) not in (State.IDLE, State.LOCK)
             for task in run.own_branches()

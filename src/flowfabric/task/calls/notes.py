@@ -103,7 +103,11 @@ async def write_once(
                 shielded.pass_note(call.branch, expected)
             return
         if shielded is None or not expected:
-            await runtime.begin()
+            is_stopped = runtime.leased.lease.is_interrupted
+            if is_stopped and journal.stopped_cleanup.skips_report(call.branch):
+                return
+            if not (is_stopped and await journal.stopped_cleanup.is_live(call.branch)):
+                await runtime.begin()
         elif await _begin_before_registration(runtime, call):
             shielded.pass_note(call.branch, expected)
         name, ordinal = journal_key or (None, 0)
@@ -119,10 +123,13 @@ async def write_once(
 async def _begin_before_registration(runtime: Runtime, call: JournalCall) -> bool:
     """Begin a note or a tag after a shielded step, and return whether any other call would have been stopped.
 
-    It is admitted wherever the registration is. Only a cancelled run leaves both to its rollback.
+    It is admitted wherever the registration is. Only a cancelled handler leaves both to its rollback.
     """
     journal, lease = runtime.journal, runtime.leased.lease
     if call.branch.path in journal.compensations.after_finished_step and not call.task.cancelling():
+        return True
+    if lease.pending_stop is not None and not lease.is_interrupted:
+        await journal.save(call.log)
         return True
     try:
         await runtime.begin()

@@ -56,7 +56,7 @@ from flowfabric.task.calls.registrations import CHANGED, store_registrations
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.cleanup import RollbackCleanup
 from flowfabric.task.journal.compensations import Compensation
-from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.entries import attachment_key, has_recorded_calls
 from flowfabric.task.matching.earlier_attempts import attempts_that_registered
 from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import summary
@@ -93,6 +93,11 @@ async def roll_back(
     Raises:
         ExceptionGroup: some compensations failed permanently or were not found. All others have run.
     """
+    claim = runtime.claim
+    assert claim.rollback is not None
+    is_expected = claim.has_compensations or claim.lost_steps or claim.rollback.shielded_steps
+    if not (is_expected or has_recorded_calls(runtime.journal.recorded.values())):
+        return  # The handler works outside steps, so a re-run would repeat that work.
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
     await _end(runtime, ending, open_run, is_async=is_async)
 

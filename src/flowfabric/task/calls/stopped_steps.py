@@ -48,9 +48,8 @@ async def as_cleanup(
         return journal.value_of(entry, returns)
 
     # A re-run that has not caught up may be outside the blocks that an earlier run has entered.
-    is_ready = is_plain and call.is_step and not options.shield and journal.compensations.is_caught_up
+    is_caught_up = journal.compensations.is_caught_up or runtime.matcher.last_unreached(None) is None
+    is_ready = is_plain and call.is_step and not options.shield and is_caught_up
     with journal.stopped_cleanup.deferring_stop(call.branch):
-        place = await journal.stopped_cleanup.place_of_step(
-            call.branch, may_precede_rollback=is_ready, is_report=call.is_report
-        )
+        place = await journal.stopped_cleanup.place_of_step(call.branch, may_precede_rollback=is_ready)
     return {Place.HERE: run_here, Place.BEFORE_ROLLBACK: run_and_record}.get(place)

@@ -329,19 +329,26 @@ class Tries:
 
     async def _try_once(self, function: functools.partial[Any], gate: Gate) -> Any:
         """Call the function once, within the step's timeout and deadline."""
-        options, running, own = self._options, self._journal.leased.lease.steps, self._try
+        options, lease, own = self._options, self._journal.leased.lease, self._try
         own.task, own.enclosing = self._task, self._call.branch.cancel_scopes
         own.is_interruptible = "shield" in options.stated and not options.shield
-        running[own] = self._began = time.monotonic()
+        lease.steps[own] = self._began = time.monotonic()
         self._has_timed_out = False
         try:
-            if options.process:
-                return await self._call_in_process(function)
-            if options.timeout_ms is None and self._deadline_at is None:
-                return await self._call_function(function, gate, self._invoke)
-            return await self._call_within_limits(function, gate)
-        finally:
-            del running[own]
+            try:
+                if options.process:
+                    return await self._call_in_process(function)
+                if options.timeout_ms is None and self._deadline_at is None:
+                    return await self._call_function(function, gate, self._invoke)
+                return await self._call_within_limits(function, gate)
+            finally:
+                del lease.steps[own]
+                if own.is_interrupted:
+                    own.task.uncancel()
+        except asyncio.CancelledError, Exception:
+            if own.is_interrupted and lease.pending_stop is not None:
+                await lease.pending_stop.block()  # Unwinding the caller could cancel other steps.
+            raise
 
     @property
     def _left_ms(self) -> float:

@@ -32,7 +32,6 @@ class Deployment(NamedTuple):
         holds_misfits: whether code that does not fit the journal is held back in any case, as in a check.
         source_digest: a digest of the code's text; see ``worker.release``.
         handler: the registered handler, which warnings name.
-        has_cleanup_steps: whether its code names a step in a clean-up block; see ``cleanup_steps``.
     """
 
     release: str = ""
@@ -43,4 +42,3 @@ class Deployment(NamedTuple):
     holds_misfits: bool = False
     source_digest: str = ""
     handler: Handler[..., Any] | None = None
-    has_cleanup_steps: bool = False

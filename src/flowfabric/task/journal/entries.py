@@ -13,12 +13,21 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.core.journal.contract import Rule, shown_call, type_misfit
-from flowfabric.core.journal.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role, unescape
+from flowfabric.core.journal.roles import (
+    CALLS,
+    KINDS,
+    REPORTS,
+    RESULTS,
+    SUFFIXES,
+    JournalKey,
+    Role,
+    role_of,
+    unescape,
+)
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
 from flowfabric.task.journal.checks import Checks
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.engine import LeasedEngine
-from flowfabric.task.leases.lease import Stop
 
 
 class Entries:
@@ -203,10 +212,8 @@ class Entries:
                 recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
         else:
             recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
-        if command.expects_cleanup:
-            self.leased.lease.has_compensations = True
         if recorded.must_stop:
-            self.leased.lease.note_stop(Stop.ROLLBACK)
+            self.leased.lease.note_late_record(journal_key)
         return self._note(recorded.entry)
 
     async def record_marker(
@@ -233,6 +240,12 @@ class Entries:
             **fields,
         )
         return self.keep((await self.leased.execute(command)).entry)
+
+
+def has_recorded_calls(entries: Iterable[JournalEntry]) -> bool:
+    """Return whether a journal shows a call other than a report. If not, the handler works outside steps."""
+    roles = (CALLS - REPORTS) | {Role.TRY, Role.FAILURE, Role.DEADLINE, Role.QUESTION}
+    return any(role_of(entry) in roles for entry in entries)
 
 
 def label_of(journal_key: JournalKey) -> str:

@@ -129,7 +129,7 @@ class Journal(Entries):
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
-        self.compensations, self._has_cleanup_steps = Compensations(entries, claim), code.has_cleanup_steps
+        self.compensations = Compensations(entries, claim)
         if claim.lost_steps or (LEFT_STEPS_NAME, 0) in self.recorded:
             self.shielded = ShieldedSteps(self)
         self.logs: dict[Gate, GateLog] = {}
@@ -164,7 +164,7 @@ class Journal(Entries):
     @cached_property
     def stopped_cleanup(self) -> StoppedCleanup:
         """The calls of the handler's clean-up blocks, once a wait or a stop unwinds it."""
-        return StoppedCleanup(self.leased, self.handler, has_steps=self._has_cleanup_steps)
+        return StoppedCleanup(self.leased, self.handler)
 
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
@@ -383,11 +383,13 @@ class Journal(Entries):
         await self.save(log)
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()
-        if (shields := self.leased.lease.shields) and shields.deferred_stop and not shields.cover_caller:
+        lease = self.leased.lease
+        if (pending := lease.pending_stop) and not pending.admits(branch, is_report=call.is_addable):
             call.stop_looking()
-            await shields.until_ended()
+            await pending.block()
         self.require_unstopped(branch)
-        self.leased.lease.require_call()
+        lease.require_call()
+        lease.has_begun_calls |= not call.is_optional
         if self.shielded is not None and not call.is_optional:
             self.shielded.go_on(branch, call.follows)
 
@@ -679,6 +681,8 @@ class JournalCall(Call):
         assert gate is not None
         if journal.leased.lease.is_rehearsal:
             journal.leased.lease.require_write()  # After its end, a cleanup is at another call's position.
+        if branch.calling_thread is not None and not self.is_journalled:
+            journal.leased.lease.cancel_call(branch)  # Nothing else can interrupt a thread that streams.
         if journal.cleanup is not None:
             await journal.cleanup.enter(self)
         self._outer = outer.gated if isinstance(outer, JournalCall) and outer.log else None

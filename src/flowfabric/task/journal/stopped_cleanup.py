@@ -1,36 +1,37 @@
 """The calls that a handler makes in its clean-up blocks while a wait or a stop unwinds it.
 
 - Those made for a wait or a hand-over have no effect, but show that a cancellation needs a rollback.
-- If the run is ending with a rollback, a cancelled async handler runs and records their steps, because only
+- If the run is ending with a rollback, a cancelled handler runs and records their steps, because only
   it has the variables of the interrupted work. From the first other call or failure on, they are refused,
   and the rollback's re-run makes them.
-- If the store has ended the run at once, because it knew of no such block, nobody else will run them. Steps
-  are then tried once without a record, and other calls are skipped.
-- So are the steps in the blocks of a running step's own function, which no rollback calls again.
+- The steps in the blocks of a running step's own function, which no rollback calls again, are tried once
+  without a record.
 """
 
 import asyncio
 import sys
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.policies import may_retry
 from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import TIMEOUT
-from flowfabric.reruns.branches import Branch, Member, current_tries
+from flowfabric.reruns.branches import Branch, BranchingRun, Member, current_tries
 from flowfabric.reruns.calls import Call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.lifetimes.blocks import frames_of_caller, is_in_block, is_unwinding, own_frames
+from flowfabric.reruns.lifetimes.blocks import is_unwinding
+from flowfabric.reruns.lifetimes.cleanups import is_cleanup_call
 from flowfabric.task.journal.cleanup_warnings import IN_RACE_OR_STEP, MAY_BE_SKIPPED, warn_of_cleanup
-from flowfabric.task.leases.engine import LEASE_LOST, LeasedEngine
-from flowfabric.task.leases.lease import CLEANUP_POLL_S, Phase, Stop
+from flowfabric.task.leases.engine import LeasedEngine
+from flowfabric.task.leases.lease import Phase, Stop
+
+CLEANUP_POLL_S: Final = 0.01
 
 
 class Place(Enum):
@@ -50,11 +51,11 @@ class StoppedCleanup:
     """The clean-up calls of one handler that is unwinding."""
 
     _asking: asyncio.Task[Place] | None = None
-    _has_left_calls = _has_announced = False
+    _announcing: asyncio.Task[None] | None = None
     _running = 0
 
-    def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None, *, has_steps: bool) -> None:
-        self._leased, self._handler, self._has_steps = leased, handler, has_steps
+    def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None) -> None:
+        self._leased, self._handler = leased, handler
 
     def note_call(self, name: str, branch: Branch, *, survives_stop: bool, is_minor: bool) -> None:
         """Take note of a call that is made while an interrupt or a cancellation is handled."""
@@ -65,7 +66,7 @@ class StoppedCleanup:
         if lease.claim.has_earlier_rules:
             if is_suspended or (lease.is_refused and not (survives_stop or branch.is_in_step)):
                 problem = MAY_BE_SKIPPED
-        elif is_suspended or lease.phase is Phase.HANDING_OVER:
+        elif lease.is_continued_later:
             lease.has_cleanup_calls |= not branch.is_in_step
             lease.has_seen_cleanup |= is_suspended and self._must_be_reached(branch, is_minor=is_minor)
             is_in_race = any(isinstance(scope, Member) and scope.race_size for scope in branch.cancel_scopes)
@@ -75,34 +76,44 @@ class StoppedCleanup:
             warn_of_cleanup(problem, self._handler, name)
 
     def _must_be_reached(self, branch: Branch, *, is_minor: bool) -> bool:
-        """Return whether a rollback is held back if it misses a clean-up call of this branch.
+        """Return whether a rollback is held back if it misses a clean-up call. A minor one is like a note."""
+        return not (is_minor or branch.is_in_step or branch.framework is not None or branch.has_lost)
 
-        A minor call, such as a note, counts only if steps may follow it, which its refusal has skipped.
-        """
-        if branch.is_in_step or branch.framework is not None or branch.has_lost:
-            return False
-        return self._has_steps or not is_minor
-
-    async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool, is_report: bool) -> Place:
-        """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``.
-
-        A report of usage undoes nothing, so the journal stays valid.
-        """
-        lease, is_stopped = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
+    async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool) -> Place:
+        """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``."""
+        if not self._leased.lease.has_stopped(branch):
+            return Place.UNDER_LEASE
         if branch.is_in_step:
-            # A block is entered without an exception if the step before it was still recorded.
-            is_cleanup = is_stopped or is_in_block(frames_of_caller(branch.calling_thread))
             is_here = any(one.is_unrecorded for one in current_tries()) or (
-                is_cleanup and await self._place_inside_step(branch) is not Place.UNDER_LEASE
+                is_cleanup_call(branch) and await self._place_inside_step(branch) is not Place.UNDER_LEASE
             )
             return Place.HERE if is_here else Place.UNDER_LEASE
-        if not is_stopped:
-            return Place.UNDER_LEASE
-        place = await (self._place() if is_report else self._place_for_step())
-        is_live = lease.cancellations and lease.phase is Phase.HELD and not self._has_left_calls
-        if place is Place.BEFORE_ROLLBACK and is_live and may_precede_rollback and not branch.has_lost:
-            return place
-        return place if place is Place.HERE else Place.UNDER_LEASE
+        return (
+            Place.BEFORE_ROLLBACK
+            if may_precede_rollback and await self.is_live(branch)
+            else Place.UNDER_LEASE
+        )
+
+    async def is_live(self, branch: Branch) -> bool:
+        """Return whether a branch is unwinding from its cancellation, and may record its clean-up itself."""
+        lease = self._leased.lease
+        if not is_unwinding(sys.exception() or branch.exception) or branch.has_lost or branch.is_in_step:
+            return False
+        is_waited_for = await self._place() is Place.BEFORE_ROLLBACK
+        return (
+            is_waited_for
+            and lease.cancellations > 0
+            and lease.phase is Phase.HELD
+            and not lease.has_left_calls
+        )
+
+    def skips_report(self, branch: Branch) -> bool:
+        """Return whether to leave out a report in a block that a wait unwinds, to see if steps follow it."""
+        lease = self._leased.lease
+        is_observed = lease.phase is Phase.SUSPENDED and not (
+            lease.claim.has_earlier_rules or lease.is_rehearsal
+        )
+        return is_observed and is_unwinding(sys.exception() or branch.exception)
 
     @contextmanager
     def deferring_stop(self, branch: Branch) -> Generator[None]:
@@ -118,12 +129,12 @@ class StoppedCleanup:
     def before_rollback(self) -> Generator[None]:
         """Enclose the try and the record of a clean-up step. If it fails, the rollback runs it again."""
         lease = self._leased.lease
-        lease.has_run_blocks = not self._has_left_calls
+        lease.has_run_blocks = not lease.has_left_calls
         self._running += 1
         try:
             yield
         except BaseException as error:
-            self._leave_to_rollback()
+            lease.leave_to_rollback()
             lease.has_seen_cleanup = True
             if isinstance(error, Exception):
                 raise LeaseLostInterrupt("the rollback tries this clean-up step again") from error
@@ -131,46 +142,52 @@ class StoppedCleanup:
         finally:
             self._running -= 1
 
-    async def until_steps_end(self) -> None:
-        """Wait for such steps in other branches, which ``asyncio.gather`` leaves behind."""
-        while self._running and time.monotonic() < self._leased.lease.cleanup_until:  # noqa: ASYNC110
+    async def until_blocks_end(self, run: BranchingRun) -> None:
+        """Wait for such steps in branches that ``asyncio.gather`` leaves, and for unwinding threads."""
+        lease = self._leased.lease
+        lease.keep_for_cleanup()
+        while time.monotonic() < lease.cleanup_until and (  # noqa: ASYNC110 - threads have no event
+            self._running or (lease.has_thread_in_block and run.running_threads)
+        ):
             await asyncio.sleep(CLEANUP_POLL_S)
 
-    def _leave_to_rollback(self) -> None:
-        self._has_left_calls, self._leased.lease.has_run_blocks = True, False
-
     async def require_own(self, call: Call, branch: Branch) -> None:
-        """Raise ``LeaseLostInterrupt`` for a stopped handler's new call that belongs into the rollback."""
+        """Stop a stopped handler's new call, unless it cleans up and no rollback would make it.
+
+        Raises:
+            CancelledError: the call is outside clean-up blocks, and the run is ending.
+            LeaseLostInterrupt: the call belongs into the rollback.
+        """
+        lease = self._leased.lease
+        lease.cancel_call(branch)
         if branch.is_in_step:
             return
-        lease, is_cleanup = self._leased.lease, is_unwinding(sys.exception() or branch.exception)
-        self._leave_to_rollback()
-        is_in_any = is_cleanup or is_in_block(own_frames(sys._getframe()))  # noqa: SLF001 - it is documented
-        lease.has_seen_cleanup |= is_in_any and self._must_be_reached(branch, is_minor=call.is_optional)
-        # The lease cancels such a call. That may be stored as its failure, which the rollback would repeat.
-        if lease.stop_reason is Stop.ROLLBACK and not is_in_any:
-            return
-        if (place := await self._place()) in (Place.BEFORE_ROLLBACK, Place.ELSEWHERE):
+        if is_cleanup_call(branch):
+            lease.leave_to_rollback()
+            lease.has_seen_cleanup |= self._must_be_reached(branch, is_minor=call.is_optional)
+        # A cancellation might be stored as the call's failure, which the rollback would repeat.
+        if await self._place() is not Place.UNDER_LEASE:
             raise LeaseLostInterrupt("the run was cancelled or has expired before this call was made")
-        if place is Place.HERE and is_cleanup and not call.is_optional and branch.framework is None:
-            warn_of_cleanup(MAY_BE_SKIPPED, self._handler, call.name)
 
     async def _place_inside_step(self, branch: Branch) -> Place:
-        """Like ``_place_for_step``, but a thread ignores a cancellation, as it does while its step runs."""
+        """Return where a clean-up step inside a step runs, and tell the store that it will leave no record.
+
+        A thread ignores a cancellation meanwhile, as it does while its step runs.
+        """
         while True:
             try:
-                return await self._place_for_step()
+                if (place := await self._place()) is not Place.UNDER_LEASE:
+                    with engine_code():
+                        self._announcing = self._announcing or asyncio.create_task(
+                            _announce(self._leased), name="flowfabric clean-up"
+                        )
+                    await asyncio.shield(self._announcing)
             except asyncio.CancelledError:
-                if branch.calling_thread is None or self._asking is None or self._asking.cancelled():
+                tasks = filter(None, (self._asking, self._announcing))
+                if branch.calling_thread is None or any(task.cancelled() for task in tasks):
                     raise
-
-    async def _place_for_step(self) -> Place:
-        """Return where a clean-up step runs, and tell the store of one that will leave no record."""
-        if await self._place() is Place.HERE and not self._has_announced:
-            self._has_announced = True
-            with engine_code():
-                self._asking = asyncio.create_task(_announce(self._leased), name="flowfabric clean-up")
-        return await self._place()
+            else:
+                return place
 
     async def _place(self) -> Place:
         """Return where the clean-up runs. The store is asked once for all of the handler's branches."""
@@ -189,14 +206,9 @@ class StoppedCleanup:
         return await asyncio.shield(self._asking)
 
 
-async def _announce(leased: LeasedEngine) -> Place:
-    """Tell the store that clean-up steps will run here, which it refuses if the run has been replayed."""
-    try:
+async def _announce(leased: LeasedEngine) -> None:
+    with suppress(errors.FlowFabricError):
         await leased.report(replace(leased.lease.stop_report(has_stopped=False), cleans_up=True))
-    except errors.FlowFabricError as error:
-        if isinstance(error, errors.ExecutionNotActive):
-            return Place.ELSEWHERE
-    return Place.HERE
 
 
 async def _ask(leased: LeasedEngine) -> Place:
@@ -204,23 +216,9 @@ async def _ask(leased: LeasedEngine) -> Place:
     try:
         # The worker's timer may be ahead of the store's, which can then still be told to wait.
         await leased.report(replace(lease.renewal(), expects_cleanup=True, is_cleaning_up=True))
-    except LEASE_LOST as refusal:
-        details = refusal.details
-        has_ended = details.get("terminal_outcome") in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
-        # A run with a rollback can only have ended if the cancellation has skipped it, or another worker has
-        # taken over.
-        if (
-            has_ended
-            and not lease.has_compensations
-            and details["lease_epoch"] == str(lease.claim.lease_epoch)
-        ):
-            return Place.HERE
-        lease.has_compensations |= "awaits_rollback" in details
     except errors.FlowFabricError:
-        return Place.ELSEWHERE if lease.has_compensations else Place.HERE
-    else:
-        lease.has_compensations = True
-        lease.keep(asked_at)
-        lease.keep_for_cleanup()
-        return Place.BEFORE_ROLLBACK
-    return Place.ELSEWHERE
+        return Place.ELSEWHERE
+    lease.has_compensations = True
+    lease.keep(asked_at)
+    lease.keep_for_cleanup()
+    return Place.BEFORE_ROLLBACK

@@ -15,7 +15,6 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -189,7 +188,6 @@ class Waits:
         self.asking = asyncio.Lock()
         self._journal, self._run, self._leased = journal, journal.run, journal.leased
         self._waits: dict[Wait, None] = {}
-        self._attending: asyncio.Task[None] | None = None
         self._patient_since: float | None = None
         self._stayed_at = -math.inf
         """The event loop's time at which the waits were last checked without releasing the lease."""
@@ -242,8 +240,8 @@ class Waits:
             self._start_attending()
 
     def _start_attending(self) -> None:
-        if self._attending is None or self._attending.done():
-            self._attending = asyncio.create_task(self._attend(), name="flowfabric waits")
+        if self._leased.attending is None or self._leased.attending.done():
+            self._leased.attending = asyncio.create_task(self._attend(), name="flowfabric waits")
 
     async def _attend(self) -> None:
         """Resolve the waits as they end, until no wait is left or the handler is suspended."""
@@ -262,7 +260,7 @@ class Waits:
                         self.leave()
                     return
                 except LeaseRevoked:
-                    pause_s = await self._outlast_shields()
+                    pause_s = self._await_stop()
                 except Exception as error:  # noqa: BLE001 - the error is re-raised in the waiting calls
                     pause_s = self._refuse(error)
                 if not pause_s:
@@ -272,15 +270,11 @@ class Waits:
                 if (stay := self._leased.lease.stay) is not None:
                     stay.is_asleep = False
 
-    async def _outlast_shields(self) -> float:
-        """Leave the waits open for a while, because a rollback is waiting for shielded steps."""
-        assert self._leased.lease.shields is not None
+    def _await_stop(self) -> float:
+        """Leave the waits open, because the handler is about to be cancelled; see ``PendingStop``."""
         for wait in self._waits:
             wait.mark_pending()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(POLL_S):
-                await self._leased.lease.shields.until_ended()
-        return 0.0
+        return POLL_S
 
     def pending(self) -> list[Wait]:
         """Return the waits that are not over."""
@@ -335,6 +329,8 @@ class Waits:
 
     async def _release(self, waits: list[Wait], instants: list[int]) -> float:
         """Suspend the handler until a wait is over or one of the instants comes; see ``_look``."""
+        if self._leased.lease.pending_stop is not None and not self._leased.lease.is_interrupted:
+            return self._await_stop()
         async with self._leased.lease.releasing():
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self.pending() or not is_saved or self._patience_s() > 0:

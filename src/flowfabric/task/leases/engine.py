@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable, require_decoded
 from flowfabric.contracts.base import Command
-from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.journal import CachedEntry, JournalEntry
@@ -33,7 +32,7 @@ from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.outages import is_outage, may_pass
 from flowfabric.reruns.branches import Branch, BranchingRun, Try
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.task.leases.lease import Lease, Phase, Stop
+from flowfabric.task.leases.lease import Lease, Phase, Stop, shows_end_of_run
 from flowfabric.task.leases.logs import LogBuffer
 from flowfabric.task.leases.progress import ProgressBuffer
 from flowfabric.task.leases.shields import Shields
@@ -93,6 +92,7 @@ class LeasedEngine:
         log_policy: the rules by which the handler's log records are stored, or None if none are.
         mutes_logs: whether those records reach no log handler at all.
         resident: the worker's view of the handler, if it may stay in memory while it waits.
+        attending: the asyncio task that asks the store about the handler's waits, if any.
         notifier: the engine's notifier, which wakes waiters in this process.
         has_codecs: whether the app transforms values before they are stored.
         hides_values: whether the app's codecs hide values, so that no plain digest of a value may be stored.
@@ -101,6 +101,7 @@ class LeasedEngine:
     _is_sending_logs = mutes_logs = False
     log_policy: LogPolicy | None = None
     resident: Residence | None = None
+    attending: asyncio.Task[None] | None = None
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
         self.namespace = namespace
@@ -132,19 +133,33 @@ class LeasedEngine:
                     f"it reads the children or inputs of {missing_id}, which has been deleted. Cancel it "
                     "(without a rollback, if that is held back too), and submit the work again"
                 )
-            shields = self.lease.shields
-            if shields and self.lease.phase is not Phase.RELEASING and "awaits_rollback" in error.details:
-                self.lease.note_stop(Stop.ROLLBACK)
-                if isinstance(command, SuspendBranchesArgs):
-                    raise  # `Waits` has sent it for all branches, and holds a lock that those steps may need.
-                shields.uncover_caller()
-                await shields.until_ended()
+            if shows_end_of_run(error):
+                await self._await_cancellation(error)
             self.lease.refuse_command(error)
             raise LeaseLostInterrupt(str(error)) from error
         finally:
             if write is not None:
                 writes.end(write, outcome)
         return outcome
+
+    async def _await_cancellation(self, refusal: errors.FlowFabricError) -> None:
+        """Cancel the caller of a command that has shown the run to be over, unless it is too late.
+
+        Raises:
+            LeaseRevoked: the caller attends to the waits of all branches, and must leave them open.
+        """
+        lease, is_for_waits = self.lease, asyncio.current_task() is self.attending
+        was_running = lease.stop_reason is None and lease.phase in (Phase.HELD, Phase.RELEASING)
+        if was_running or lease.shields:
+            lease.learn_of_end(refusal)
+        if (pending := lease.pending_stop) is not None and "awaits_rollback" in refusal.details:
+            if is_for_waits and (lease.phase is Phase.HELD or not lease.is_interrupted):
+                raise refusal
+            if not lease.is_interrupted:
+                await pending.block()
+        if was_running and not is_for_waits:
+            await asyncio.sleep(0)  # The handler's own task takes its cancellation here, and only once.
+            raise asyncio.CancelledError
 
     async def report_progress_soon(self, report: UpdateProgressArgs) -> None:
         """Store a step's progress without waiting for the store; see ``ProgressBuffer``."""
@@ -177,6 +192,8 @@ class LeasedEngine:
         """Let a cancellation go on, because a try has failed or is recorded."""
         if self.lease.shields is not None and journal_key is not None:
             self.lease.shields.remove(journal_key)
+        if self.lease.pending_stop is not None:
+            self.lease.pending_stop.wake()
 
     async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
         """Apply the app's codecs to a value. A failure is retried, because the work is done already.

@@ -4,7 +4,7 @@ The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`
 
 | phase | may a call begin? | may a running call write? | the worker then reports |
 | --- | --- | --- | --- |
-| ``HELD`` | yes, unless the stop reason is ``ROLLBACK`` | yes | |
+| ``HELD`` | yes, unless the run is ending | yes | |
 | ``RELEASING`` | it waits for the next phase | yes | |
 | ``FINISHING`` | only inside a step with ``undo=`` | yes | the result, the failure or the expiry |
 | ``HANDING_OVER`` | no | only finished work | that any worker may continue |
@@ -31,11 +31,10 @@ import logging
 import math
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
 from enum import Enum, StrEnum, auto
-from functools import partial
 from itertools import islice
 from typing import Any, Final, NoReturn, Protocol
 
@@ -46,7 +45,8 @@ from flowfabric.contracts.leases import ClaimedWork, RenewLeaseArgs, ReportStopA
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
-from flowfabric.reruns.branches import Try
+from flowfabric.core.journal.roles import JournalKey
+from flowfabric.reruns.branches import Branch, BranchingRun, Try
 from flowfabric.reruns.calls import Call, next_tick
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, HeldBackInterrupt, LeaseLostInterrupt
 from flowfabric.task.leases.logs import LogBuffer
@@ -54,6 +54,8 @@ from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.leases.progress import ProgressBuffer
 from flowfabric.task.leases.shields import Shields
 from flowfabric.task.leases.writes import WriteCount
+lazy from flowfabric.reruns.lifetimes.cleanups import has_thread_in_block, is_cleaning_up, is_cleanup_call
+lazy from flowfabric.task.leases.pending_stop import PendingStop
 lazy from flowfabric.task.leases.stay import Stay
 
 LEASE_HOLDER: Final = "lease_holder"
@@ -64,8 +66,7 @@ FRESH_S: Final = 0.1
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
 CLEANUP_S: Final = 300.0
-"""How long a rollback waits for the steps of a stopped handler that has clean-up blocks."""
-CLEANUP_POLL_S: Final = 0.01
+"""How long a rollback waits for a stopped handler to end."""
 SWALLOWED_MAX: Final = 100
 """How many calls of a stopped handler are cancelled. Later ones get an interrupt, which ends a loop."""
 
@@ -105,9 +106,7 @@ class Stop(StrEnum):
     ATTEMPT_TIMEOUT = ExpireReason.ATTEMPT_TIMEOUT.value
     EXECUTION_DEADLINE = ExpireReason.EXECUTION_DEADLINE.value
     CANCELLED = "cancelled"
-    """A renewal has found that the attempt is over: cancelled, timed out or deleted."""
-    ROLLBACK = "rollback"
-    """The store has recorded a step, and answered that a rollback waits for the handler to stop."""
+    """The store has shown that the attempt is over: cancelled, timed out or deleted."""
     LOST = "lost"
     """The store has refused a command or a renewal under this lease for any other reason."""
     CRASH = "crash"
@@ -116,6 +115,15 @@ class Stop(StrEnum):
 
 _OPEN: Final = (Phase.HELD, Phase.RELEASING, Phase.FINISHING, Phase.HANDING_OVER)
 _RANKS: Final = {None: -1} | {reason: rank for rank, reason in enumerate(Stop)}
+
+
+def shows_end_of_run(refusal: errors.FlowFabricError) -> bool:
+    """Return whether a refusal shows that the run was cancelled or has expired."""
+    has_ended = refusal.details.get("terminal_outcome") in (
+        TerminalOutcome.CANCELLED,
+        TerminalOutcome.EXPIRED,
+    )
+    return has_ended or "awaits_rollback" in refusal.details
 
 
 class Observer(Protocol):
@@ -164,8 +172,8 @@ class Lease:
     Attributes:
         phase: the stage of the lease's life.
         stop_reason: why the handler was stopped, or None.
-        was_cancelled: whether that reason has ever been ``CANCELLED`` or ``ROLLBACK``. It becomes ``LOST``
-            once a worker has claimed the rollback.
+        was_cancelled: whether that reason has ever been ``CANCELLED``. It becomes ``LOST`` once a worker has
+            claimed the rollback.
         has_run_ended: whether the execution is known to be cancelled or expired, or to await its rollback.
         hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
         if_waived: what ``strict=False`` would do instead, if only strictness holds the execution back.
@@ -207,10 +215,16 @@ class Lease:
         has_cleanup_calls: whether the handler has made a call while it unwound for a wait or a hand-over.
         has_seen_cleanup: whether it has made a call in a clean-up block that a rollback has to repeat.
         has_run_blocks: whether it has run a clean-up step after its stop, and no call was refused.
-        cleanup_until: the monotonic time until which its steps keep the lease after that stop.
+        cleanup_until: the monotonic time until which it keeps the lease after that stop.
         inner_cleanups: the number of running clean-up steps inside other steps, which began after that stop.
-        is_in_cleanup_step: a function that tells whether a step of a clean-up block is running, if the
-            handler is known to have such steps.
+        run: the activity of a handler that takes ``task``, while it runs.
+        pending_stop: the cancellation or deadline that waits, or has waited, for its running steps.
+        interrupted: the journal keys of the steps that such a stop has interrupted.
+        is_awaited: whether the store may be waiting for the report that the handler has stopped.
+        has_begun_calls: whether the handler has begun a step, a wait or a child.
+        has_left_calls: whether the stopped handler has left a clean-up block to the rollback.
+        has_thread_in_block: whether it had a thread in or before such a block when it was stopped.
+        needs_rerun: see ``BeginRollbackArgs``.
     """
 
     phase = Phase.HELD
@@ -232,7 +246,11 @@ class Lease:
     has_registered = has_cleanup_calls = has_seen_cleanup = has_run_blocks = False
     cleanup_until = 0.0
     inner_cleanups = 0
-    is_in_cleanup_step: Callable[[], bool] | None = None
+    run: BranchingRun | None = None
+    pending_stop: PendingStop | None = None
+    interrupted: frozendict[JournalKey, None] = frozendict()
+    is_awaited = has_begun_calls = has_left_calls = has_thread_in_block = False
+    needs_rerun: bool | None = None
     release: PendingRelease | None = None
     _cancelled_calls = 0
     observer: Observer | None = None
@@ -256,13 +274,27 @@ class Lease:
 
         Raises:
             LeaseLostInterrupt: the lease is not simply held.
-            CancelledError: a rollback is pending.
         """
         if self.phase not in (Phase.HELD, Phase.RELEASING):
             is_finishing = self.phase is Phase.FINISHING and self.stop_reason is None
             if not (is_finishing and self.shields and self.shields.outlast_handler):
                 raise self._refusal()
-        if self.stop_reason is Stop.ROLLBACK:
+
+    def has_stopped(self, branch: Branch) -> bool:
+        """Return whether the handler was stopped, or a stop has interrupted the step around a branch."""
+        return self.stop_reason is not None or (
+            self.pending_stop is not None
+            and any(isinstance(one, Try) and one.is_interrupted for one in branch.cancel_scopes)
+        )
+
+    def cancel_call(self, branch: Branch) -> None:
+        """Raise ``CancelledError`` for a call outside clean-up blocks that follows the end of the run.
+
+        This reaches threads, and code that has swallowed its cancellation.
+        """
+        if not (self.has_run_ended and self.is_open and self.has_stopped(branch)) or is_cleanup_call(branch):
+            return
+        if not any(isinstance(one, Try) and one.is_unrecorded for one in branch.cancel_scopes):
             self._cancelled_calls += 1
             raise asyncio.CancelledError if self._cancelled_calls <= SWALLOWED_MAX else self._refusal()
 
@@ -360,7 +392,7 @@ class Lease:
 
     def end(self) -> None:
         """Record that the run is over, so that no later stop cancels its asyncio task."""
-        self.task = self.is_in_cleanup_step = None
+        self.task = self.run = None
         if self.phase in _OPEN:
             self.phase = Phase.ENDED
 
@@ -371,19 +403,55 @@ class Lease:
             if self.phase is not Phase.SUSPENDED:
                 log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
             self.cancellations = 1
+            if self.run is not None and self.phase in (Phase.HELD, Phase.RELEASING, Phase.FINISHING):
+                self._note_running_code(self.run)
             self.task.cancel()
+
+    def _note_running_code(self, run: BranchingRun) -> None:
+        """Note the steps and clean-up blocks that a stop is about to interrupt, and cancel threads' calls."""
+        self.note_interrupted(self.steps)
+        self.has_thread_in_block = bool(run.running_threads) and has_thread_in_block(run)
+        if self.has_run_ended:
+            if is_cleaning_up(run):
+                self.leave_to_rollback()
+            for task, branch in run.own_branches().items():
+                if isinstance(branch, Branch) and branch.calling_thread is not None:
+                    task.cancel()
+
+    def note_interrupted(self, tries: Iterable[Try]) -> None:
+        """Record that a stop interrupts these tries."""
+        self.interrupted |= dict.fromkeys(one.journal_key for one in tries)
+
+    def stop_after_steps(self, reason: Stop) -> bool:
+        """Stop a handler whose run is ending, and return whether that first waits for its running steps."""
+        self.has_run_ended = True
+        self.keep_for_cleanup()
+        if self.run is None or self.is_interrupted:
+            self.stop(reason)
+            return False
+        if self.pending_stop is None:
+            self.pending_stop = PendingStop(self, self.run, reason)
+        return True
+
+    def note_late_record(self, journal_key: JournalKey) -> None:
+        """Record that the store has accepted an entry, and answered that a rollback waits for the handler."""
+        self.is_awaited = self.has_run_ended = True
+        self.interrupted = frozendict.fromkeys(key for key in self.interrupted if key != journal_key)
+        if self.stop_reason is not None:
+            self.note_stop(Stop.CANCELLED)
+        else:
+            self.stop_after_steps(Stop.CANCELLED)
+
+    def leave_to_rollback(self) -> None:
+        """Record that the stopped handler cannot finish a clean-up block."""
+        self.has_left_calls, self.has_run_blocks = True, False
 
     def note_stop(self, reason: Stop) -> None:
         """Record a reason to stop without cancelling the handler, which learns of it from its next call."""
         if _RANKS[reason] <= _RANKS[self.stop_reason]:
             return
-        if reason is Stop.ROLLBACK and self.shields:
-            self.shields.deferred_stop = partial(self.note_stop, reason)
-            return
         self.stop_reason, self.interrupted_at = reason, self.interrupted_at or next_tick()
-        self.has_compensations |= reason is Stop.ROLLBACK
-        self.was_cancelled |= reason in (Stop.CANCELLED, Stop.ROLLBACK)
-        self.has_run_ended |= reason in (Stop.EXECUTION_DEADLINE, Stop.ROLLBACK)
+        self.was_cancelled |= reason is Stop.CANCELLED
         if reason is Stop.LOST:
             self._close(Phase.LOST)
         elif reason is Stop.HAND_OVER and self.phase in _OPEN:
@@ -398,13 +466,9 @@ class Lease:
         """Stop the handler, because the store has refused to renew the lease."""
         if self.phase is Phase.RELEASING:
             return  # The handler's own release may be the cause. If not, the release is refused too.
-        if self.shields and "awaits_rollback" in refusal.details:
-            return  # The renewal was sent before the shielded step started.
         self._note_refusal(refusal)
-        outcome = refusal.details.get("terminal_outcome")
         is_attempt_over = (
-            outcome in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
-            or "awaits_rollback" in refusal.details
+            shows_end_of_run(refusal)
             or isinstance(refusal, errors.NotFound)
             or time.monotonic() >= self.limit_at
         )
@@ -412,34 +476,34 @@ class Lease:
         if self.phase is Phase.SUSPENDED and self.task is not None:
             # The renewal may have been on its way when the lease was released, so the cleanup has just begun.
             self.task.get_loop().call_later(UNWIND_S, self._stop_unwinding, reason, context=Context())
-        elif "awaits_rollback" in refusal.details and (self.is_in_cleanup_step or self.inner_cleanups):
+        elif shows_end_of_run(refusal):
+            self.learn_of_end(refusal)
+        else:
+            self.stop(reason)
+
+    def learn_of_end(self, refusal: errors.FlowFabricError) -> None:
+        """Stop the handler of a run that was cancelled or has expired, at once unless the store waits."""
+        self._note_refusal(refusal)
+        if "awaits_rollback" in refusal.details:
+            self.stop_after_steps(Stop.CANCELLED)
+        else:
+            self.stop_unless_finished(Stop.CANCELLED)
+
+    def stop_unless_finished(self, reason: Stop) -> None:
+        """Like ``stop``, but spare the closing dependencies of an ended handler until the next renewal."""
+        if self.phase is Phase.FINISHING and not self.steps and self.stop_reason is None:
             self.note_stop(reason)
-            self.keep_for_cleanup()
-            self._stop_after_cleanup_step(reason)
         else:
             self.stop(reason)
 
     def keep_for_cleanup(self) -> None:
-        """Let the renewals go on while steps are running, although a rollback waits."""
+        """Let the renewals go on until the handler has ended, although a rollback waits."""
         self.cleanup_until = self.cleanup_until or time.monotonic() + CLEANUP_S
 
-    def _stop_after_cleanup_step(self, reason: Stop) -> None:
-        """Let a running clean-up step finish, or the rollback would repeat it, or skip one inside a step."""
-        if self.task is None:
-            return
-        has_time = time.monotonic() < self.cleanup_until and self.phase in _OPEN
-        if has_time and (self.inner_cleanups or (self.is_in_cleanup_step and self.is_in_cleanup_step())):
-            loop = self.task.get_loop()
-            loop.call_later(CLEANUP_POLL_S, self._stop_after_cleanup_step, reason, context=Context())
-        else:
-            self.stop(reason)
-
     def _note_refusal(self, refusal: errors.FlowFabricError) -> None:
-        details = refusal.details
-        self.has_lost_writes |= "has_lost_writes" in details
-        has_outcome = details.get("terminal_outcome") in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
-        self.has_run_ended |= has_outcome or "awaits_rollback" in details
-        self.has_compensations |= "awaits_rollback" in details
+        self.has_lost_writes |= "has_lost_writes" in refusal.details
+        self.has_run_ended |= shows_end_of_run(refusal)
+        self.is_awaited |= "awaits_rollback" in refusal.details
 
     def _stop_unwinding(self, reason: Stop) -> None:
         if self.task is not None:
@@ -487,7 +551,7 @@ class Lease:
             fence=self.claim.fence,
             lease_ttl_ms=self.claim.lease_ttl_ms,
             alone=self.alone,
-            is_cleaning_up=bool(steps) and now < self.cleanup_until,
+            is_cleaning_up=now < self.cleanup_until,
             shielded_steps=shielded and tuple(name for name, _ in shielded),
             shielded_ordinals=shielded and tuple(ordinal for _, ordinal in shielded),
             waited_ms=0 if self.pool_wait is None else self.pool_wait.sent_ms,
@@ -497,6 +561,17 @@ class Lease:
                 )
                 for step in reported
             ),
+        )
+
+    def check(self) -> RenewLeaseArgs:
+        """Return the command that only asks whether the run goes on under this lease."""
+        claim = self.claim
+        return RenewLeaseArgs(
+            execution_id=claim.execution_id,
+            attempt_index=claim.attempt_index,
+            fence=claim.fence,
+            lease_ttl_ms=claim.lease_ttl_ms,
+            only_checks=True,
         )
 
     @property

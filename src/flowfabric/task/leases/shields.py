@@ -1,16 +1,13 @@
 """The shielded steps that are running under a lease, for which a cancellation or the deadline waits.
 
 - The store hears of each shielded try before it starts, and refuses it if the run is ending.
-- While one runs, the lease is renewed even if a rollback is pending, and its state hides that stop. Code
-  outside shielded steps blocks at its next call, because unwinding it could cancel them.
-- A try loses its shield while all of it waits, or if it needs a lock that such a blocked branch holds.
+- While one runs, the lease is renewed even if a rollback is pending; see ``pending_stop``.
+- A try loses its shield while all of it waits, or if it needs a lock that a blocked branch holds.
 """
 
-import asyncio
-from collections.abc import Callable
-from contextvars import Context
+import math
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX
 from flowfabric.core.journal.roles import JournalKey
@@ -25,19 +22,16 @@ class Shields:
     """The shielded steps of one lease. An instance is true while one of them is running.
 
     Attributes:
-        deferred_stop: the function that stops the handler after the last of them, if a rollback is pending.
         starting: the steps that wait for the store's consent. A renewal must not erase their names there.
     """
 
-    deferred_stop: Callable[[], None] | None = None
-    _is_checking = _were_waiting = False
+    _checked_at = -math.inf
+    _were_waiting = False
 
     def __init__(self, run: BranchingRun) -> None:
         self._running: dict[JournalKey, Try] = {}
         self.starting: list[JournalKey] = []
         self._run = run
-        self._blocked: set[asyncio.Task[Any]] = set()
-        self._ended = asyncio.Event()
 
     def __bool__(self) -> bool:
         return bool(self._running)
@@ -61,40 +55,23 @@ class Shields:
         """Note that a try is starting, or continues after a wait."""
         if not step.has_ended:  # Another of its branches may have ended it while the store was asked.
             self._running[step.journal_key] = step
-            self._ended.clear()
 
     def remove(self, journal_key: JournalKey) -> None:
         """Note that a step is recorded, has failed or waits."""
         self._running.pop(journal_key, None)
-        if not self._running:
-            self._ended.set()
-            if self.deferred_stop is not None:
-                self.deferred_stop()
 
     def uncover_caller(self) -> None:
         """Remove the steps around the calling code, which is about to wait."""
         for one in current_tries():
             self.remove(one.journal_key)
 
-    async def until_ended(self) -> None:
-        """Wait until no shielded step is running."""
-        task = asyncio.current_task()
-        assert task is not None
-        if not self._is_checking:
-            self._is_checking = True
-            self._run.loop.call_soon(self._remove_waiting, context=Context())
-        self._blocked.add(task)
-        try:
-            while self._running:
-                await self._ended.wait()
-        finally:
-            self._blocked.discard(task)
-
-    def _remove_waiting(self) -> None:
+    def remove_waiting(self) -> None:
         """Remove the steps once none can go on, because the code that they wait for is blocked too."""
         run = self._run
+        if run.loop.time() < self._checked_at + CHECK_S:
+            return
         idle = {task for task in (run.task, *run.own_branches()) if run.state_of(task) is State.IDLE}
-        held = held_locks(idle | self._blocked)
+        held = held_locks(idle)
         steps = {step: step.shielded_task for step in self._running.values() if step.shielded_task}
         at_locks = {task for task in steps.values() if not task.done() and id(awaited_lock(task)) in held}
         are_waiting = all(
@@ -108,6 +85,4 @@ class Shields:
                 task.cancel()  # It would get the lock when its holder unwinds, and then work unshielded.
             for step in steps:
                 self.remove(step.journal_key)
-        self._is_checking, self._were_waiting = bool(self._running), are_waiting
-        if self._is_checking:
-            run.loop.call_later(CHECK_S, self._remove_waiting, context=Context())
+        self._checked_at, self._were_waiting = run.loop.time(), are_waiting

@@ -4,6 +4,7 @@ import asyncio
 import decimal
 import inspect
 import logging
+import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
@@ -41,13 +42,13 @@ from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
 from flowfabric.task.calls.withheld_steps import undo_withheld_steps
-from flowfabric.task.cleanup_steps import has_cleanup_steps
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
 from flowfabric.task.journal.deployment import Deployment, StepTracing
+from flowfabric.task.journal.entries import has_recorded_calls
 from flowfabric.task.journal.failures import Failure
 from flowfabric.task.leases.engine import LeasedEngine
-from flowfabric.task.leases.lease import CLEANUP_S, LEASE_HOLDER, Phase
+from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.task.runtime import Runtime
@@ -281,7 +282,6 @@ class Invocation:
                 worker.holds_misfits,
                 worker.source_digest,
                 handler,
-                has_cleanup_steps(handler.function),
             ),
             submissions=worker.submissions,
             processes=worker.processes,
@@ -304,6 +304,8 @@ class Invocation:
             if self.leased.has_codecs and self.leased.hides_values:
                 await self.leased.load_fingerprint_key()
             runtime.handler, runtime.arguments, runtime.dependencies = handler, kept, self._provided
+            lease = self.leased.lease
+            lease.run, lease.is_awaited, lease.needs_rerun = runtime.run, True, False
             runtime.borrow = self._worker.providers.borrow
             if not is_new:
                 runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
@@ -389,22 +391,26 @@ class Invocation:
         """Wait for the running steps of a handler that has raised, and prepare the journal for a retry."""
         lease = self.leased.lease
         is_stopped = lease.stop_reason is not None
-        if isinstance(error, Interrupt) and not (lease.has_compensations and is_stopped):
+        has_rollback = is_stopped and (lease.has_compensations or lease.has_run_ended)
+        if isinstance(error, Interrupt) and not has_rollback:
             return
-        # A rollback must not start before the steps have ended. There is no point in waiting for longer
-        # than a stopped handler's lease lasts.
+        # A rollback must not start before the steps have ended, but a thread may hang.
         threads_s = lease.claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
-        if is_stopped and lease.has_run_ended and lease.is_in_cleanup_step is not None:
-            lease.keep_for_cleanup()
-            threads_s = CLEANUP_S
-        if not lease.has_compensations:
+        if not (lease.has_compensations or lease.has_thread_in_block):
             threads_s = AWAITED_S if lease.phase is Phase.HANDING_OVER else 0.0
-        if lease.cleanup_until:
-            await runtime.journal.stopped_cleanup.until_steps_end()
+        if lease.has_run_ended and (lease.has_thread_in_block or lease.cleanup_until):
+            await runtime.journal.stopped_cleanup.until_blocks_end(runtime.run)
+        if lease.has_left_calls and lease.cleanup_until:
+            threads_s = lease.cleanup_until - time.monotonic()
         lease.finish()
         if lease.is_continued_later:
             unwinding_of(runtime.run).is_handler_over = True
         await runtime.run.end(threads_s=threads_s)
+        lease.is_outlived = is_stopped and bool(runtime.run.running_threads)
+        if lease.has_left_calls or (lease.has_thread_in_block and lease.is_outlived):
+            lease.needs_rerun = lease.has_begun_calls or has_recorded_calls(runtime.journal.recorded.values())
+        elif is_stopped and runtime.matcher.last_unreached(None) is not None:
+            lease.needs_rerun = None  # An earlier run may have got as far as a clean-up block.
         if not isinstance(error, Interrupt) and runtime.has("journal"):
             step, failure = runtime.journal.origin_of(error)
             self._origin = printable_name(step), failure

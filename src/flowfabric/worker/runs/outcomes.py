@@ -8,6 +8,8 @@ import logging
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import (
@@ -23,6 +25,8 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.rollback import BeginRollbackArgs
+from flowfabric.contracts.steps import RUNNING_STEPS_MAX
 from flowfabric.core.policies import retry_delay_ms
 from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import is_listed
@@ -107,6 +111,8 @@ def outcome_of(
         CancelledError: code other than the worker has cancelled the task. A ``CancelledError`` that the
             handler raises itself, for example from a cancelled task of its own, is an ordinary failure.
     """
+    if lease.pending_stop is not None:
+        lease.note_stop(lease.pending_stop.reason)
     if type(ending) is CompleteExecutionArgs and lease.phase is Phase.FINISHING and not lease.stop_reason:
         return ending
     error = ending if isinstance(ending, BaseException) else None
@@ -247,6 +253,7 @@ async def _command(
                 release=release,
                 has_begun=has_begun,
                 if_waived=printable(if_waived),
+                expects_cleanup=leased.lease.has_cleanup_calls,
             )
     retry_after_ms = None
     # The report itself will meet the same error, and handle it.
@@ -284,9 +291,36 @@ async def _requested_delay_ms(leased: LeasedEngine, error: BaseException) -> int
     return requested_ms if requested_ms > retry_delay_ms(policy.backoff, claim.retry_count, 0.0) else None
 
 
-def warn_of_late_stop(lease: Lease) -> None:
+async def report_stop(leased: LeasedEngine, outcome: Outcome) -> None:
+    """Tell the store which steps a stop has interrupted, and let a pending rollback begin.
+
+    Errors are ignored: either no rollback is pending, or it starts when the lease expires.
+    """
+    lease, commands = leased.lease, list[Command[Any]]()
+    if names := [name for name, _ in lease.interrupted][:RUNNING_STEPS_MAX]:
+        stopped = lease.stop_report(has_stopped=not lease.threads)
+        commands.append(replace(stopped, interrupted_steps=tuple(names)))
+    if lease.has_compensations or lease.is_awaited:
+        _warn_of_late_stop(lease)
+        has_unwound = lease.phase is Phase.ENDED and not isinstance(outcome, HandedOver)
+        commands.append(
+            BeginRollbackArgs(
+                execution_id=lease.claim.execution_id,
+                fence=lease.claim.fence,
+                has_seen_cleanup=lease.has_seen_cleanup,
+                has_run_blocks=lease.has_run_blocks and not lease.steps and lease.phase is not Phase.LOST,
+                needs_rerun=lease.needs_rerun if has_unwound else lease.has_cleanup_calls or None,
+                is_outlived=lease.is_outlived,
+            )
+        )
+    for command in commands:
+        with suppress(errors.FlowFabricError):
+            await leased.engine.execute(command, namespace=leased.namespace)
+
+
+def _warn_of_late_stop(lease: Lease) -> None:
     """Log a warning if a cancelled handler has outlasted its lease, after which a rollback does not wait."""
-    if lease.was_cancelled and lease.may_have_expired():
+    if lease.was_cancelled and lease.has_compensations and (lease.is_outlived or lease.may_have_expired()):
         warn(
             log,
             Code.STOP_TOO_SLOW,

@@ -16,7 +16,6 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.leases import ClaimedWork
-from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
 from flowfabric.frameworks.sentry import SENTRY, fork_scopes
@@ -29,7 +28,7 @@ from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
-from flowfabric.task.leases.lease import Lease, Phase
+from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.task.process_failures import LoadFailures
@@ -52,7 +51,7 @@ from flowfabric.worker.runs.outcomes import (
     hand_back,
     outcome_of,
     report,
-    warn_of_late_stop,
+    report_stop,
 )
 from flowfabric.worker.runs.rehearsal import rehearse
 from flowfabric.worker.runs.residents import CacheLimits, Resident, may_reside
@@ -266,19 +265,9 @@ class Runner:
             await hand_back(leased, self._worker.release)
         if lease.logs:
             await leased.flush_logs()
-        if lease.has_compensations and lease.stop_reason is not None:
+        if lease.stop_reason is not None:
             current_guard.set(None)
-            warn_of_late_stop(lease)
-            stopped = BeginRollbackArgs(
-                execution_id=claim.execution_id,
-                fence=claim.fence,
-                has_seen_cleanup=lease.has_seen_cleanup,
-                has_run_blocks=lease.has_run_blocks and not lease.steps and lease.phase is not Phase.LOST,
-            )
-            # An error from this command can be ignored: either no rollback is pending, or the rollback starts
-            # when the lease expires.
-            with suppress(errors.FlowFabricError):
-                await self._engine.execute(stopped, namespace=self._namespace)
+            await report_stop(leased, outcome)
         if ended is not None and task is not None:
             ended(task)
         return outcome

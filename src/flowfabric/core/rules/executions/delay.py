@@ -127,6 +127,8 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
         until_ms=retry_at,
     )
     yield_lease(work, execution, HELD_BACK, blocker)
+    if args.expects_cleanup and not execution.expects_cleanup:
+        execution.expect_cleanup(is_expected=True)
     execution.hold_back = HoldBack(reason=args.reason, if_waived=args.if_waived)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
     if not (times and execution.held_back_since):

@@ -103,6 +103,7 @@ class Claimant(msgspec.Struct, frozen=True, kw_only=True):
     """The attempt timeout to use if the execution's policy sets none."""
     reports_stops: bool = False
     watches_timeouts: bool = False
+    takes_task: bool = False
 
 
 def _compact_claim(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
@@ -173,6 +174,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         lease_ttl_ms=args.lease_ttl_ms,
         reports_stops=args.reports_stops,
         watches_timeouts=args.watches_timeouts,
+        takes_task=execution.execution_kind in args.kinds_with_task
+        and (execution.edition >= EDITION or not version),
     )
     if args.policies and (policy := args.policies.get(execution.execution_kind)):
         adopt_policy(execution, policy)
@@ -362,6 +365,8 @@ def reclaim_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lea
     _open_attempt(work, execution, claimant, AttemptType.RECLAIM, f"lease_{old_lease.state}")
     execution.reclaim_count += 1
     keep_lost_steps(execution)
+    if old_lease.takes_task and execution.rollback is None and not execution.expects_compensation:
+        execution.expect_cleanup(is_expected=True)  # The lost handler may have been inside a clean-up block.
     lease = _grant_lease(work, execution, claimant)
     publish_lease(
         work,
@@ -430,6 +435,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
         expires_at=work.now + claimant.lease_ttl_ms,
         ttl_ms=claimant.lease_ttl_ms,
         reports_stop=claimant.reports_stops and execution.admitted_round is not None,
+        takes_task=claimant.takes_task,
     )
     execution.phase = LifecyclePhase.ACTIVE
     execution.blockers = ()
@@ -512,7 +518,9 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         attempt_timeout_at=attempt.timeout_at,
         notes=notes_of(work, execution),
         generation=execution.journal_generation,
-        has_compensations=execution.compensations > 0 or execution.expects_cleanup,
+        has_compensations=execution.compensations > 0
+        or execution.expects_cleanup
+        or (execution.rollback is not None and execution.is_opening),
         runs_cleanup=execution.rollback is not None and runs_cleanup(execution),
         has_seen_cleanup=execution.has_seen_cleanup,
         rollback=None if is_stopping(execution) else rollback_info(execution),

@@ -25,6 +25,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, RunningStep
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
 from flowfabric.core.journal.roles import shown_parts
+from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.rollback.children import report_compensations
@@ -48,6 +49,8 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
+    if args.only_checks:
+        return _check(work, execution, args)
     is_shielding = bool(args.shielded_steps) and args.starts_shielded_step is None
     if args.is_cleaning_up and args.fence is not None and is_stopping(execution):
         check_lease(work, execution, args.fence)
@@ -82,6 +85,13 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
             started_at = max(work.now - step.running_ms, lease.acquired_at)
             steps.append(RunningStep(name=name, started_at=started_at, branch=branch))
         execution.lease = replace(lease, running_steps=tuple(steps))
+    return LeaseRenewed(expires_at=lease.expires_at)
+
+
+def _check(work: Work, execution: Execution, args: RenewLeaseArgs) -> LeaseRenewed:
+    lease, _ = check_lease(work, execution, args.fence)
+    if is_stopping(execution):
+        raise errors.LeaseRevoked(execution_id=execution.execution_id, awaits_rollback=True)
     return LeaseRenewed(expires_at=lease.expires_at)
 
 

@@ -13,7 +13,7 @@ from flowfabric.contracts.leases import ReportStopArgs, ReportStopResult, StopRe
 from flowfabric.core.records import Execution, Key, PendingRelease, key_for
 from flowfabric.core.records.locks import StoppingHandler
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.shared.fencing import not_active
+from flowfabric.core.rules.shared.fencing import is_stopping, not_active
 from flowfabric.core.rules.shared.locks import report_lock_stop
 from flowfabric.core.rules.shared.scheduled_runs import is_running, set_stopping
 from flowfabric.core.rules.shared.transitions import wake_schedule
@@ -45,6 +45,8 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
     _report_to_schedule(work, execution, args)
     if args.cleans_up:
         _admit_cleanup(work, execution, args)
+    if args.interrupted_steps and _has_stopped(execution, args):
+        work.edit(execution).interrupted_steps = args.interrupted_steps
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:
@@ -71,12 +73,18 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
 
 
 def _admit_cleanup(work: Work, execution: Execution, args: ReportStopArgs) -> None:
-    """Mark an ended run's journal as undone, or refuse the clean-up if the journal is in use again."""
+    """Mark a stopped run's journal as undone, or refuse the clean-up if the journal is in use again."""
     is_reopened = execution.lease is None and not is_terminal(execution)
     if is_reopened or execution.lease_epoch != args.fence.lease_epoch:
         raise not_active(execution)
-    if is_terminal(execution):
+    if _has_stopped(execution, args):
         work.edit(execution).is_undone_elsewhere = True
+
+
+def _has_stopped(execution: Execution, args: ReportStopArgs) -> bool:
+    """Return whether the run has ended under the reporting worker's lease, or is about to."""
+    is_ending = is_terminal(execution) or is_stopping(execution)
+    return is_ending and execution.lease_epoch == args.fence.lease_epoch
 
 
 def _report_to_schedule(work: Work, execution: Execution, args: ReportStopArgs) -> None:

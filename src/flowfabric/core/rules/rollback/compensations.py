@@ -9,6 +9,7 @@ Invariants:
 - A lease under which a shielded step has started counts like a compensation, which may follow that step.
 - So does the start of a round, if the previous round began with a compensation.
 - So do the clean-up steps that a worker has announced, if the execution is cancelled or expires.
+- So does a running handler that can call steps, until its worker reports that it has left nothing to do.
 - Descendants roll back first. Until they have, the execution is blocked, even if it has no compensations.
 - A rollback has no deadline, and neither a budget nor a cancelled flow prevents it from being claimed.
 """
@@ -95,17 +96,18 @@ def roll_back_first(
             restart = replace(rollback.restart, outcome=outcome, failure_reason=reason)
             execution.rollback = replace(rollback, restart=restart)
         return True
-    is_shielded = not by_holder and execution.lease is not None and execution.lease.is_shielded
+    lease = None if by_holder else execution.lease
+    is_awaited = lease is not None and (lease.is_shielded or (lease.takes_task and outcome in STOPPED))
     is_expected = execution.is_opening or (execution.expects_compensation and outcome in STOPPED)
-    needs_rerun = is_shielded or (is_expected and not by_holder)
+    needs_rerun = is_awaited or (is_expected and not by_holder)
     if not (execution.compensations or needs_rerun or has_compensating_children(work, execution)):
         return False
     rollback = defer_end(work, execution, outcome, reason, category)
-    running = execution.lease.shielded_steps if is_shielded and execution.lease is not None else ()
+    running = () if lease is None else lease.shielded_steps
     execution.rollback = replace(rollback, needs_rerun=needs_rerun, shielded_steps=running)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
     is_lost = not by_holder and has_lost_lease(work, execution)
-    reports_stop = execution.compensations or is_shielded or (is_expected and execution.expects_cleanup)
+    reports_stop = execution.compensations or is_awaited or (is_expected and execution.expects_cleanup)
     if by_holder or is_lost or execution.lease is None or not reports_stop:
         make_claimable(work, execution, is_lost=is_lost)
     return True
@@ -139,20 +141,36 @@ def defer_end(
 def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
     """Release the lease of a handler that has stopped, so that the pending rollback can be claimed.
 
+    If that has nothing to do, end the execution instead.
+
     Raises:
         ExecutionNotFound: the execution does not exist.
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
     """
     execution = work.execution(args.execution_id)
-    check_lease(work, execution, args.fence)
+    lease, _ = check_lease(work, execution, args.fence)
     if not is_stopping(execution):
         return RollbackNotPending()
     execution = work.edit(execution)
     assert execution.rollback is not None
+    if args.is_outlived:
+        work.presented_lease_id = ""  # The lease is released as if by another party.
+    is_done = args.needs_rerun is False and lease.takes_task
+    needs_rerun = execution.rollback.needs_rerun and (
+        not is_done or lease.is_shielded or execution.is_opening
+    )
     # A worker that reports its stop has itself listed the steps that it has left.
-    execution.rollback = replace(execution.rollback, shielded_steps=(), has_run_blocks=args.has_run_blocks)
-    execution.has_seen_cleanup |= args.has_seen_cleanup
-    make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
+    execution.rollback = replace(
+        execution.rollback, shielded_steps=(), has_run_blocks=args.has_run_blocks, needs_rerun=needs_rerun
+    )
+    is_seen = execution.has_seen_cleanup or args.has_seen_cleanup
+    if args.needs_rerun and not execution.is_opening:
+        execution.expect_cleanup(is_expected=True)
+    execution.has_seen_cleanup = is_seen
+    if is_done and not (needs_rerun or execution.compensations or has_compensating_children(work, execution)):
+        finish_rollback(work, execution)
+    else:
+        make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 
 

@@ -164,7 +164,7 @@ def is_leased(execution: Execution, fence: LeaseFence) -> bool:
     return (
         is_current
         and lease.state is not LeaseState.REVOKED
-        and (lease.is_shielded or not is_stopping(execution))
+        and (lease.is_shielded or lease.takes_task or not is_stopping(execution))
     )
 
 
@@ -203,7 +203,7 @@ def fenced(
     A lease that was marked as expired, but not reclaimed, is restored. A command without a fence is accepted
     only if its ``source`` is an operator override. ``attempt_index`` is checked even then, so that an
     override cannot affect a later attempt. A command that ``serves_step`` is accepted while a rollback waits
-    for a shielded step.
+    for running steps.
 
     Raises:
         FenceRequired: there is neither a fence nor an operator override.
@@ -212,7 +212,7 @@ def fenced(
     if fence is None and source != OPERATOR_OVERRIDE:
         raise errors.FenceRequired(execution_id=execution.execution_id)
     lease, attempt = check_lease(work, execution, fence)
-    if is_stopping(execution) and not (serves_step and lease.is_shielded):
+    if is_stopping(execution) and not (serves_step and (lease.is_shielded or lease.takes_task)):
         raise errors.LeaseRevoked(execution_id=execution.execution_id, awaits_rollback=True)
     if attempt_index not in (None, attempt.attempt_index):
         raise errors.StaleLease(

@@ -733,6 +733,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         forget_journal(execution)
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
+        execution.interrupted_steps = ()
         execution.deadline_at = renewed_deadline(execution, work.now)
     elif (restart := execution.rollback.restart) is not None:
         restart = replace(restart, deadline_at=renewed_deadline(execution, work.now))
