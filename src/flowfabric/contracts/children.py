@@ -166,6 +166,8 @@ class ChildGroupView(Value):
 
     This is computed only if the request set ``with_results`` to false.
     """
+    is_stopping: bool = False
+    """Whether the group's only child is about to end or to roll back, so that the other fields may change."""
     is_called_off: bool = False
     """Whether a client has cancelled the group's only child. It is computed like ``is_lost``."""
     is_undone: bool = False

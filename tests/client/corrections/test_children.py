@@ -1,11 +1,14 @@
 """The children of a corrected parent go on only with their whole new submissions."""
 
+import asyncio
+
 import pytest
 
 from flowfabric import Fatal, Task, errors
 from flowfabric.audit import audit
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
+from tests.support.polling import until
 from tests.support.simulations import everywhere, steady_dump
 
 
@@ -135,3 +138,37 @@ async def test_a_child_with_results_from_another_state_runs_only_if_its_parent_i
     await run.replay(input=order.bind("8", "lamp"), keep_journal=True, trust_journal=trusts)
     await run.wait()
     assert (await ff.state("7"), await ff.state("8")) == (None, "lamp" if trusts else None)
+
+
+@pytest.mark.parametrize("remedy", ["correction", "replay", "fork"])
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_child_that_is_still_being_stopped_runs_again(ff, sim, remedy, count):
+    begun, is_repaired = [], False
+
+    async def drive(address: str) -> str:
+        begun.append(address)
+        return address if is_repaired else await asyncio.Future()
+
+    @ff.handler
+    async def deliver(task: Task, address: str) -> str:
+        return await task.step(drive, address)
+
+    @ff.handler
+    async def order(task: Task, address: str) -> list[str]:
+        runs = asyncio.ensure_future(task.map(deliver, [address] * count))
+        await until(lambda: len(begun) >= count)
+        await task.step("check", lambda: 1 / is_repaired)
+        return await runs
+
+    run = await ff.submit(order, "old")
+    await until(lambda: is_in(run, "failed"))
+    is_repaired = True
+    if remedy == "fork":
+        run = await run.fork("check")
+    else:
+        await run.replay(keep_journal=True, **({"input": "new"} if remedy == "correction" else {}))
+    assert await run.result() == ["new" if remedy == "correction" else "old"] * count
+
+
+async def is_in(run, state):
+    return await run.state() == state

@@ -55,6 +55,8 @@ _EFFECTS: Final = frozenset({Role.STEP, Role.CHILDREN, Role.SUBMISSION})
 
 FAILURE_CHARS_MAX: Final = 80_000
 
+STOP_POLL_S: Final = 0.05
+"""How often a parent looks whether the worker of a cancelled child, which is to run again, has stopped it."""
 FORK_POLL_MS: Final = 60_000
 """How often a forked execution polls the unfinished children of the original execution.
 
@@ -430,7 +432,8 @@ class Group:
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
             runtime.children.sending.add(sending)
             sending.add_done_callback(runtime.children.sent)
-            offset = await asyncio.shield(sending)
+            if (offset := await asyncio.shield(sending)) == command.offset:
+                await asyncio.sleep(STOP_POLL_S)
         self._is_new = True
 
     async def _require_unmoved(
@@ -499,7 +502,8 @@ class Group:
             and not self._resumes
         ):
             return None
-        group = await self._read(0, with_results=False)
+        while (group := await self._read(0, with_results=False)).is_stopping:  # noqa: ASYNC110 - it reads the store
+            await asyncio.sleep(STOP_POLL_S)
         if is_own and group.submit_from is None:
             return None
         if not is_own and (not group.is_lost or runtime.journal.compensations.replaying()):
