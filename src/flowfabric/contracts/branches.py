@@ -187,7 +187,7 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
 
     def validate(self) -> None:
         """Validate the waits and their resume conditions. Deadlines are not checked here."""
-        if not (self.waits or self.child_groups or self.headroom or self.executions):
+        if not (self.waits or self.queued or self.child_groups or self.headroom or self.executions):
             raise InvalidInput(field="waits", value="()", rule="something to wait for")
         if self.execution_id in self.executions:
             rule = "other executions: one that waits for its own end would wait for ever"

@@ -374,6 +374,8 @@ class ClaimedWork(Value):
     """Whether the rollback first runs the steps of the handler's ``finally`` blocks and context managers."""
     has_seen_cleanup: bool = False
     """Whether a worker has seen a call in those blocks, so that the rollback has to reach them."""
+    last_signal: tuple[int, int] | None = None
+    """See ``NextRound.last_signal``."""
 
     @property
     def has_earlier_rules(self) -> bool:

@@ -26,6 +26,8 @@ class NextRound(Value):
     """The result of ``RequireEndedChildrenArgs``, or 0."""
     journal_format: Annotated[int, Meta(ge=FORMAT_5)] = FORMAT_5
     """The latest journal format that the worker reads. The round's journal gets no later one."""
+    last_signal: tuple[int, int] | None = None
+    """The ``accepted_at`` and the ``sequence`` of the last signal that the handler has read."""
 
 
 class RequireEndedChildrenArgs(Command[int]):

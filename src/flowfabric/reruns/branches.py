@@ -506,6 +506,16 @@ def begin_member(
     return task
 
 
+def begin_beside[T](parent: Branch, label: str, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a coroutine of the engine or an integration as a new branch with this label."""
+    path, caller = (parent.path_below(label), None) if parent.is_calling else (parent.path, UNORDERED)
+    branch = Branch(parent.run, path, caller, parent)
+    task: asyncio.Task[T] = asyncio.create_task(BranchCoroutine(coroutine, branch, is_concurrent=True))
+    if not task.done():
+        parent.run.add(task, branch)
+    return task
+
+
 @transparent_context
 def recording() -> Generator[None]:
     """Protect a journal write inside the ``with`` block from cancellation.

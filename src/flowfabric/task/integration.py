@@ -11,14 +11,17 @@ from typing import Any, NoReturn
 
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.roundtrip import is_equal
-from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.journal import FORMAT_4, FORMAT_7
 from flowfabric.core.journal.roles import PAUSE_NAME, Role
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.dependencies import Dependency
-from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
+from flowfabric.reruns.branches import begin_beside, current_branch, current_tries, framework_branch
+from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.sync.contexts import THREADS_INHERIT_CONTEXT, is_in_inherited_context
 from flowfabric.task.base import TaskBase, runtime_of
 from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, beside_paid_calls, has_counted
 from flowfabric.task.calls.reservations import REQUESTS
+from flowfabric.task.calls.signal_stops import Operation, SignalStop
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.text_frames import FRAME_CHARS_MAX, TextFrames
 from flowfabric.task.journal.entries import attachment_key
@@ -30,6 +33,7 @@ from flowfabric.task.matching.turns import Turns
 from flowfabric.task.matching.variants import Traits, Variant, Variants
 from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
+lazy from flowfabric.task.task import Task
 
 __all__ = [
     "FRAME_CHARS_MAX",
@@ -37,6 +41,7 @@ __all__ = [
     "REQUESTS",
     "Integration",
     "LibraryStep",
+    "Operation",
     "PaidCall",
     "Traits",
     "Turns",
@@ -45,6 +50,7 @@ __all__ = [
     "beside_paid_calls",
     "is_recordable",
     "return_type",
+    "running_task",
     "set_purpose",
 ]
 
@@ -160,16 +166,14 @@ class Integration:
 
     def start_beside[T](self, label: str, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a new branch, so that the caller's later calls are not nested in its steps."""
-        parent = current_branch()
-        if parent is None:
+        if (parent := current_branch()) is None:
             coroutine.close()
             raise RuntimeError(f"a {label} of a handler's client must be opened inside that handler")
-        path, caller = (parent.path_below(label), None) if parent.is_calling else (parent.path, UNORDERED)
-        branch = Branch(parent.run, path, caller, parent)
-        task: asyncio.Task[T] = asyncio.create_task(BranchCoroutine(coroutine, branch, is_concurrent=True))
-        if not task.done():
-            parent.run.add(task, branch)
-        return task
+        return begin_beside(parent, label, coroutine)
+
+    def signal_stop(self, name: str | None) -> SignalStop:
+        """Return the stop of a piece of work by the signal with this name."""
+        return SignalStop(self._runtime, name)
 
     def borrow(
         self, dependency: Dependency, *, retire_on: tuple[type[Exception], ...]
@@ -273,6 +277,21 @@ class LibraryStep:
             journal = self._journal
             journal.returned_failures = journal.returned_failures or ReturnedFailures()
             journal.returned_failures.add(self._failure, raised)
+
+
+def running_task() -> Task | None:
+    """Return the task of the handler that the current code belongs to, if that code can record calls.
+
+    A run that began before format 7 has made such calls without recording them, and goes on that way.
+    """
+    branch = None if THREADS_INHERIT_CONTEXT and is_in_inherited_context() else current_branch()
+    if branch is None or branch.run.runtime is None or branch.run.is_over or current_call.get() is not None:
+        return None
+    if branch.is_shared or any(one.has_ended or one.in_transaction for one in current_tries()):
+        return None
+    runtime: Runtime | None = branch.run.runtime()
+    task: Task | None = None if runtime is None or runtime.claim.journal_format < FORMAT_7 else runtime.task()
+    return task
 
 
 def is_recordable(name: str, value: Any, returns: Any) -> bool:

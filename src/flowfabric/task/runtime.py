@@ -91,6 +91,8 @@ class Runtime:
             ``task.fence``.
         has_varying_result: whether an integration has returned a value that differs in a re-run.
         last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
+        last_signal: the time and the number of the last signal that code outside steps has read.
+        task: a weak reference to the handler's ``Task``, if it takes one.
         ending: the value of ``task.ending``.
         next_round: the value of ``task.restart``, which the handler has to return.
         earlier_attempt: the value of ``task.attempt``, if a rollback re-runs an attempt before the last.
@@ -105,6 +107,7 @@ class Runtime:
     next_round: NextRound | None = None
     earlier_attempt: int | None = None
     last_outcome_at: int | None = None
+    task: Callable[[], Any]
     arguments: Mapping[str, Any] = frozendict()
     dependencies: Mapping[str, Any] = frozendict()
     borrow: Callable[[Dependency, tuple[type[Exception], ...]], AbstractAsyncContextManager[Any]]
@@ -124,7 +127,7 @@ class Runtime:
         self.submissions, self.processes = submissions, processes
         self.execution_id = claim.execution_id
         self.tags = dict(claim.tags)
-        self.idempotency_key = claim.idempotency_key
+        self.idempotency_key, self.last_signal = claim.idempotency_key, claim.last_signal
         self.budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
         self._entries, self._deployment, self.tracing = entries, deployment, deployment.tracing
         self.root.gate = Gate(run, run.task if claim.rollback is None else None, self._open_journal)

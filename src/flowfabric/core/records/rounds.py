@@ -13,6 +13,7 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     first_attempt: int = 0
     first_child: int = 0
     earlier_signals: int = 0
+    last_signal: tuple[int, int] | None = None
     mailbox_generation: int = 0
     discarded_journals: tuple[int, ...] = ()
     """The journals that replays have discarded. The signals that they have read may be sent again."""

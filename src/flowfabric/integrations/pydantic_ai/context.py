@@ -10,7 +10,7 @@ tasks change between versions of Pydantic AI, so they do not appear in journal n
   still run one at a time.
 """
 
-from collections.abc import Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -21,8 +21,9 @@ from pydantic_ai.messages import ModelResponse
 
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.task import Task
-from flowfabric.task.integration import Integration, Turns
+from flowfabric.task.integration import Integration, Operation, Turns
 from flowfabric.util.blocks import transparent_context
+lazy from flowfabric.integrations.pydantic_ai.control import Control
 
 END_SUFFIX: Final = "__end"
 """The suffix of the step that ends an agent's last turn."""
@@ -37,6 +38,8 @@ class AgentContext:
         tool_call: the agent run id and tool call id of the current tool call branch.
         is_in_step: whether the current code runs inside a step that the agent has started, such as a tool
             call.
+        control: the signals that stop and steer the agent. It is None inside such a step.
+        operation: inside such a step, the part of the agent's work that a stop interrupts with it.
     """
 
     task: Task
@@ -45,6 +48,12 @@ class AgentContext:
     output_type: Any = None
     tool_call: tuple[str | None, str | None] | None = None
     is_in_step: bool = False
+    control: Control | None = None
+    operation: Operation | None = None
+
+    def in_step(self) -> AgentContext:
+        """Return the context for the function of a step that the current code runs."""
+        return replace(self, is_in_step=True, control=None, operation=self.control and self.control.operation)
 
     @property
     def has_old_names(self) -> bool:
@@ -87,6 +96,12 @@ def using(context: AgentContext) -> Generator[None]:
         # The garbage collector may close a coroutine in a different context, where the reset would fail.
         with suppress(ValueError):
             _context.reset(token)
+
+
+async def stoppable(work: Callable[[], Awaitable[Any]], *, may_skip: bool = False) -> Any:
+    """Run a step or a sleep of the agent, which its stop interrupts; see ``Control.step``."""
+    control = current_context().control
+    return await (work() if control is None else control.step(work, may_skip=may_skip))
 
 
 def agent_branch(label: str = "") -> AbstractContextManager[None]:

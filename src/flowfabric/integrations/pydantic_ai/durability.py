@@ -9,9 +9,21 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Self
 
-from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext
-from pydantic_ai.agent import EventStreamHandler
-from pydantic_ai.capabilities import WrapOutputProcessHandler, WrapRunHandler, WrapToolExecuteHandler
+from pydantic_ai import (
+    Agent,
+    AgentRunResult,
+    DeferredToolRequests,
+    DeferredToolResults,
+    ModelRequestNode,
+    RunContext,
+)
+from pydantic_ai.agent import AbstractAgent, EventStreamHandler
+from pydantic_ai.capabilities import (
+    AgentNode,
+    WrapOutputProcessHandler,
+    WrapRunHandler,
+    WrapToolExecuteHandler,
+)
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
@@ -19,7 +31,6 @@ from pydantic_ai.durable_exec import (
     ExternalEventWaiter,
     JournalCallableOperationBackend,
     RoleBasedOperationConfig,
-    replay_scope,
 )
 from pydantic_ai.messages import AgentStreamEvent
 from pydantic_ai.output import OutputContext
@@ -32,12 +43,14 @@ from flowfabric.integrations.pydantic_ai.context import (
     agent_branch,
     current_context,
     find_context,
+    stoppable,
     tool_call_branch,
-    using,
 )
+from flowfabric.integrations.pydantic_ai.control import Control
+from flowfabric.integrations.pydantic_ai.entry_points import record_direct_runs, recording_agent
 from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
 from flowfabric.integrations.pydantic_ai.output import needs_step, process_in_step
-from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final_errors
+from flowfabric.integrations.pydantic_ai.steps import StepBackend, is_interrupted
 from flowfabric.integrations.pydantic_ai.turns import record_end
 from flowfabric.reruns.activity import GRACE_S
 from flowfabric.reruns.awaits import Join
@@ -57,6 +70,8 @@ async def run_agent[T](
     *,
     reserve_tokens: int | None = None,
     approval: Mapping[str, Any] | None = None,
+    stop: str | None = None,
+    steer: str | None = None,
     **options: Any,
 ) -> AgentRunResult[T]:
     """Run an agent durably in a handler. In a re-run, finished calls are answered from the journal.
@@ -74,18 +89,23 @@ async def run_agent[T](
             request. The response's usage counts with or without it. The reserved amount counts instead if the
             request is interrupted. If the response reports no usage, an estimate counts if it is more.
         approval: options for ``Task.approve_call``, such as ``of``, ``timeout`` and ``editable``.
+        stop: the name of a signal that ends the turn. An open approval is withdrawn, and a running tool gets
+            five seconds to finish. A stop that is older than the handler's last signal is discarded.
+        steer: the name of the signals whose text the model gets before its next request. One that comes
+            after the last request has begun stays unread.
         options: keyword arguments for ``Agent.run``.
 
     Raises:
+        RunCancelled: the turn was stopped. Its ``all_messages()`` can be the next ``message_history``.
+        InvalidInput: ``stop`` or ``steer`` is no signal's name, or both are the same.
         TypeError: the agent lacks the capability, or an async handler runs it in another event loop.
     """
-    if FlowFabricDurability.from_agent(agent) is None:
+    if (durability := FlowFabricDurability.from_agent(agent)) is None:
         raise TypeError("The agent cannot run durably. Create it with capabilities=[FlowFabricDurability()].")
     run = Integration(task)
     if isinstance(task, SyncTask):
-        running = run_agent(
-            task._task, agent, prompt, reserve_tokens=reserve_tokens, approval=approval, **options
-        )
+        options |= {"reserve_tokens": reserve_tokens, "approval": approval, "stop": stop, "steer": steer}
+        running = run_agent(task._task, agent, prompt, **options)
         return await running if run.is_in_loop else run.block_on(running)
     if not run.is_in_loop:
         raise TypeError("The agent cannot run durably here. Await run_agent in the handler's own event loop.")
@@ -94,15 +114,16 @@ async def run_agent[T](
         reserve_tokens=reserve_tokens,
         approval=approval or {},
         output_type=options.get("output_type"),
+        control=None if stop is None and steer is None else Control(task, durability.name, stop, steer),
     )
-    run.note_varying_result()  # Pydantic AI gives its messages new ids and times in each re-run.
-    with using(context), agent_branch(), replay_scope(), marking_final_errors():
-        result: AgentRunResult[T] = await agent.run(prompt, **options)
+    with recording_agent(context):
+        work = partial(agent.run, prompt, **options)
+        result: AgentRunResult[T] = await (work() if context.control is None else context.control.run(work))
         return result
 
 
 class FlowFabricDurability(BaseDurabilityCapability[Any]):
-    """The capability that lets ``run_agent`` record an agent's calls. It has no effect outside ``run_agent``.
+    """The capability that records an agent's calls in a handler with ``task``. It has no effect elsewhere.
 
     Steps are named after the agent and its tools, so renaming an agent or a tool renames steps.
     """
@@ -119,8 +140,12 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
 
     @property
     def in_durable_context(self) -> bool:
-        """Whether the current code runs inside ``run_agent``."""
+        """Whether the current code belongs to an agent run that is recorded."""
         return find_context() is not None
+
+    def _bind_to_agent(self, agent: AbstractAgent[Any, Any]) -> None:
+        super()._bind_to_agent(agent)
+        record_direct_runs(agent, lambda: self.from_agent(agent) is not None)
 
     def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
         """Return the backend that runs Pydantic AI's durable operations as steps."""
@@ -132,27 +157,40 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         with ExitStack() as stack:
             if (context := find_context()) is not None:
                 _running_calls.set([])
+                if context.control is not None:
+                    context.control.attach(ctx)
                 if context.has_old_names:
                     stack.enter_context(Agent.parallel_tool_call_execution_mode("sequential"))
                     stack.enter_context(agent_branch("run" if context.is_in_step else ""))
             result = await super().wrap_run(ctx, handler=handler)
             # An output tool's call has a step of its own, but the last response's other calls may have none.
             if context is not None and len(result.response.tool_calls) > bool(result._output_tool_name):
-                await record_end(self.name)
+                await stoppable(partial(record_end, self.name), may_skip=True)
+            if context is not None and context.control is not None:
+                context.control.after_run(ctx)
             return result
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: AgentNode[Any]) -> AgentNode[Any]:
+        """Read the signals that stop and steer the agent, before the history of a request is processed."""
+        context = find_context()
+        if context is not None and context.control is not None and isinstance(node, ModelRequestNode):
+            await context.control.before_request(ctx)
+        return await super().before_node_run(ctx, node=node)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, args: dict[str, Any], handler: WrapToolExecuteHandler, **call: Any
     ) -> Any:
         """Run a tool call in its branch. If it fails, let the other running calls finish first."""
-        if not self.in_durable_context:
-            return await super().wrap_tool_execute(ctx, args=args, handler=handler, **call)
+        work = partial(super().wrap_tool_execute, ctx, args=args, handler=handler, **call)
+        if (context := find_context()) is None:
+            return await work()
         with tool_call_branch(ctx) as is_concurrent:
             running = _running_calls.get() if is_concurrent else []
             running.append(finished := Join())
             try:
                 try:
-                    return await super().wrap_tool_execute(ctx, args=args, handler=handler, **call)
+                    control = context.control
+                    return await (work() if control is None else control.call_tool(call["call"], work))
                 finally:
                     running.remove(finished)
                     finished.wake()
@@ -193,6 +231,10 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
 
         return handle
 
+    def _returns_cancelled_stream_output(self) -> bool:
+        """Return whether a cancelled request returns what it has streamed, which a stop needs."""
+        return self.in_durable_context and is_interrupted()
+
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """Return a wrapper of the toolset that runs its calls as steps."""
         durable = super().get_wrapper_toolset(toolset)
@@ -202,8 +244,12 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
         """Wait for the approval of each tool call that needs one."""
-        is_needed = self.in_durable_context and requests.approvals
-        return await wait_for_approvals(requests, ctx) if is_needed else None
+        if (context := find_context()) is None or not requests.approvals:
+            return None
+        waiting, control = partial(wait_for_approvals, requests, ctx), context.control
+        if control is None:
+            return await waiting()
+        return await control.wait(waiting, partial(control.note_unrun, requests.approvals))
 
     async def durable_sleep(self, seconds: float) -> None:
         """Wait between two model requests, such as polls of a batch job, without holding a worker."""
@@ -212,7 +258,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
             # Journals in store formats 1 and 2 have no entries for these sleeps, so do not record the sleep.
             await asyncio.sleep(seconds)
         else:
-            await context.task.sleep(max(seconds, 0), f"{self.name}__sleep")
+            await stoppable(partial(context.task.sleep, max(seconds, 0), f"{self.name}__sleep"))
 
     def external_event_waiter(self) -> ExternalEventWaiter:
         """Return the waiter for ``wait_for_external_event``; see ``resolve_external_event``."""

@@ -5,6 +5,7 @@
 import base64
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from typing import Final, cast
 
 import msgspec
@@ -18,7 +19,7 @@ from flowfabric.codec import JSON
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
 from flowfabric.integrations.pydantic_ai.context import current_context
-from flowfabric.task import SignalTimeout
+from flowfabric.task import PublishedWaitpoint, SignalTimeout
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.waitpoints import close_waitpoint
 lazy from flowfabric.app import FlowFabric
@@ -47,8 +48,21 @@ class SignalWaiter(ExternalEventWaiter):
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
     ) -> JsonValue:
         """Wait for an external event and return its payload; see ``ExternalEventWaiter.wait``."""
-        task = current_context().task
+        task, control = current_context().task, current_context().control
         waitpoint = await task.create_waitpoint(name, expires_in=FOR_EVER)
+        waiting = partial(self._wait_at, waitpoint, name, ask, timeout)
+        if control is None:
+            return await waiting()
+        return await control.wait(waiting, partial(close_waitpoint, runtime_of(task), waitpoint))
+
+    @staticmethod
+    async def _wait_at(
+        waitpoint: PublishedWaitpoint,
+        name: str,
+        ask: Callable[[str], Awaitable[JsonValue]],
+        timeout: timedelta | None,
+    ) -> JsonValue:
+        task = current_context().task
         token = _Token(task.execution_id, waitpoint.waitpoint_id, waitpoint.token, name)
         encoded = base64.urlsafe_b64encode(msgspec.json.encode(token)).rstrip(b"=").decode()
 

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from inspect import currentframe, getclosurevars, isroutine
 from types import GenericAlias
 from typing import Any, Union
@@ -20,7 +21,7 @@ from pydantic_core import PydanticCustomError, to_jsonable_python
 
 from flowfabric.codec import Unencodable, require_result_type
 from flowfabric.handlers.exceptions import mark_final
-from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.context import current_context, stoppable, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.error_data import attach, detach
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
@@ -61,7 +62,10 @@ async def process_in_step(
     async def step() -> Any:
         """Return a list containing the output, or an empty list if the output cannot be recorded."""
         before_running()
-        with marking_final_errors(), using(replace(current_context(), is_in_step=True)), usage.measuring():
+        inner = current_context().in_step()
+        if inner.operation is not None:
+            await inner.operation.admit()
+        with marking_final_errors(), using(inner), usage.measuring():
             try:
                 processed[:] = [await process()]
             except (ModelRetry, ToolRetryError, ValidationError) as error:
@@ -85,7 +89,7 @@ async def process_in_step(
     with tool_call_branch(ctx):
         before_running = check_tool(name, ctx)
         try:
-            recorded = await current_context().task.step(name, step)
+            recorded = await stoppable(partial(current_context().task.step, name, step))
         except Exception as error:
             usage.add_from(error)
             _restore_feedback(error)

@@ -16,6 +16,7 @@ from pydantic_ai.durable_exec import (
     CapabilityOperationId,
     DurableOperation,
     DurableOperationId,
+    EventStreamHandlerId,
     JournalCallableOperationBackend,
     ModelCompactMessagesId,
     ModelRequestId,
@@ -35,12 +36,19 @@ from pydantic_ai.exceptions import (
 from pydantic_ai.messages import ModelResponse
 
 from flowfabric.handlers.exceptions import mark_final
-from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.context import (
+    agent_branch,
+    current_context,
+    stoppable,
+    tool_call_branch,
+    using,
+)
 from flowfabric.integrations.pydantic_ai.sent_requests import count_answer, count_failure, is_unsent
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.streaming import ending_answers, require_end
 from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
 from flowfabric.integrations.token_estimates import estimated_tokens
+from flowfabric.reruns.branches import current_tries
 from flowfabric.task.calls.backoff import is_permanent_error
 from flowfabric.task.integration import Integration, PaidCall, set_purpose
 from flowfabric.util.blocks import transparent_context
@@ -95,17 +103,28 @@ class StepBackend(JournalCallableOperationBackend[None]):
         meter = _meter_for(operation_id, params, usage)
         before_running = check_tool(name, ctx if isinstance(operation_id, ToolsetCallToolId) else None)
 
+        is_request, control = isinstance(operation_id, ModelRequestId), context.control
+
         async def measured() -> Any:
             with usage.measuring():
-                return await body()
+                result = await body()
+            if is_request and control is not None and is_interrupted():
+                control.partial = result.get("response", result)
+                raise asyncio.CancelledError
+            return result
 
         async def step() -> Any:
             nonlocal has_run
             before_running()
+            inner = context.in_step()
+            if inner.operation is not None and (meter or isinstance(operation_id, ToolsetCallToolId)):
+                await inner.operation.admit()
             has_run = True
+            if meter is not None and not isinstance(operation_id, ToolsetCallToolId):
+                current_tries()[-1].is_interruptible = True
             with (
                 marking_final_errors(),
-                using(replace(context, is_in_step=True)),
+                using(inner),
                 agent_branch("body") if context.has_old_names else nullcontext(),
             ):
                 if meter is not None:
@@ -116,11 +135,11 @@ class StepBackend(JournalCallableOperationBackend[None]):
                     result = await measured()
             return {_ADDED_USAGE: usage.added, "result": result} if usage.added else result
 
-        is_request = isinstance(operation_id, ModelRequestId)
         if is_request and ctx is not None:
             set_purpose(step, ctx.prompt, _latest_response(ctx))
+        run: _Request = partial(turn_step if is_request else context.task.step, name, step)
         try:
-            recorded = await (turn_step(name, step) if is_request else context.task.step(name, step))
+            recorded = await stoppable(run, may_skip=isinstance(operation_id, EventStreamHandlerId))
         except Exception as error:
             usage.add_from(error)
             raise
@@ -152,6 +171,12 @@ class _InToolCall[P, W, R]:
         finally:
             with suppress(ValueError):  # the garbage collector may close a coroutine in another context
                 _params.reset(token)
+
+
+def is_interrupted() -> bool:
+    """Return whether a stop of the agent has cancelled the running step."""
+    operation = current_context().operation
+    return operation is not None and operation.is_interrupted
 
 
 def _latest_response(ctx: RunContext[Any]) -> tuple[Any, ...] | None:

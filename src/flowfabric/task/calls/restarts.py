@@ -80,6 +80,7 @@ def _with_input(runtime: Runtime, value: Any) -> NextRound:
         input_binding=handler.parameters.binding,
         version=handler.version or 1,
         journal_format=JOURNAL_FORMAT,
+        last_signal=runtime.last_signal,
     )
 
 

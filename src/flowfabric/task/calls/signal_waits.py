@@ -74,18 +74,18 @@ Binding = FreshWaitpoint | UsePendingWaitpoint
 _WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
 
-async def wait_for_signal(
+async def receive_signal(
     runtime: Runtime,
     name: str,
     *,
-    timeout_ms: int | None,
-    payload_type: Any,
-    waitpoint: PublishedWaitpoint | None,
-    reason: SuspensionReasonCode,
-    stated_schema: Mapping[str, Any] | None,
-    prompt: Prompt | None,
-) -> ReceivedSignal:
-    """Implement ``Task.wait_for_signal``."""
+    timeout_ms: int | None = None,
+    payload_type: Any = Any,
+    waitpoint: PublishedWaitpoint | None = None,
+    reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
+    stated_schema: Mapping[str, Any] | None = None,
+    prompt: Prompt | None = None,
+) -> tuple[ReceivedSignal, tuple[int, int]]:
+    """Wait as ``Task.wait_for_signal`` does. Return the signal, and its place among the run's signals."""
     journal, name = runtime.journal, plain_text(name)
     published_id = "" if waitpoint is None else waitpoint.waitpoint_id
     first = journal.next_key(
@@ -128,7 +128,7 @@ async def wait_for_signal(
             if question is not None and entry.signals and not entry.timed_out:
                 question.require_shown()
             try:
-                return await _read(
+                read = await _read(
                     runtime, call, entry, name, payload_type, schema=schema, is_stated=is_stated
                 )
             except SignalTimeout as error:
@@ -137,6 +137,8 @@ async def wait_for_signal(
             except Undecodable as error:
                 log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
+            else:
+                return read, (read.accepted_at, entry.signals[-1].sequence)
             wait.journal_key = first[0], wait.journal_key[1] + WAIT_ORDINAL_STRIDE
         raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // WAIT_ORDINAL_STRIDE)
 

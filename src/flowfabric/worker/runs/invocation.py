@@ -304,7 +304,7 @@ class Invocation:
             if self.leased.has_codecs and self.leased.hides_values:
                 await self.leased.load_fingerprint_key()
             runtime.handler, runtime.arguments, runtime.dependencies = handler, kept, self._provided
-            runtime.borrow = self._worker.providers.borrow
+            runtime.borrow, runtime.task = self._worker.providers.borrow, ref(task)
             if not is_new:
                 runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
             arguments.insert(0, task if handler.is_async else SyncTask(task))

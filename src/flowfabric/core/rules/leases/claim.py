@@ -524,4 +524,5 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         lost_steps=execution.lost_steps,
         cached_by=execution.cached_by,
         is_strictness_waived=execution.is_strictness_waived,
+        last_signal=execution.round and execution.round.last_signal,
     )

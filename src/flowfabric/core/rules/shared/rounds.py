@@ -63,6 +63,7 @@ def begin_round(work: Work, execution: Execution, returned: CompleteExecutionArg
         first_attempt=attempt.attempt_index,
         first_child=max(last.first_child, min(following.ended_children, execution.next_child)),
         earlier_signals=execution.signal_count,
+        last_signal=following.last_signal,
         sweep_at=last.sweep_at or work.now,
     )
     publish(work, execution, Family.EXECUTION, RESTARTED, restart_count=execution.restart_count)
