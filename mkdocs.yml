@@ -79,6 +79,7 @@ nav:
       - celery.md
       - model-sdks.md
       - pydantic-ai.md
+      - conversations.md
       - agent-frameworks.md
       - mcp.md
       - transactions.md

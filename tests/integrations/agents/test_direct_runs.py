@@ -36,6 +36,11 @@ async def with_iter(agent):
     return agent_run.result.output
 
 
+def with_run_sync(agent):
+    with asyncio.Runner():  # Pydantic AI would leave an event loop of its own open.
+        return agent.run_sync("go").output
+
+
 every_method = pytest.mark.parametrize("ask", [with_run, with_run_stream, with_run_stream_events, with_iter])
 
 
@@ -83,9 +88,7 @@ async def test_its_steps_have_the_names_that_run_agent_gives_them(ff, sim):
     assert await places(sim, runs[0]) == await places(sim, runs[1])
 
 
-@pytest.mark.parametrize(
-    "ask", [lambda agent: agent.run_sync("go").output, lambda a: asyncio.run(with_run(a))]
-)
+@pytest.mark.parametrize("ask", [with_run_sync, lambda a: asyncio.run(with_run(a))])
 async def test_a_sync_handler_records_its_agent(ff, sim, ask):
     agent = scripted(calls := [], ["price a"], ["pay b"])
 
@@ -116,7 +119,7 @@ async def test_a_retried_step_repeats_no_call_of_its_agent(ff, sim, is_sync):
 
     @step(retries=1)
     def ask_in_thread() -> str:
-        return fail_once(agent.run_sync("go").output)
+        return fail_once(with_run_sync(agent))
 
     @ff.handler
     async def work(task: Task) -> str:
@@ -134,7 +137,7 @@ async def test_a_step_around_the_whole_run_records_it(ff, sim, how):
         if how == "stream":
             answer = await task.step(with_run_stream, agent)
         elif how == "thread":
-            answer = await task.step("ask", asyncio.to_thread, lambda: agent.run_sync("go").output)
+            answer = await task.step("ask", asyncio.to_thread, with_run_sync, agent)
         else:
             answer = (await task.step("ask", agent.run, "go")).output
         await task.sleep(60)
@@ -152,11 +155,12 @@ async def test_a_run_that_cannot_be_recorded_is_refused_before_any_call(ff, sim,
 
     @ff.handler(retries=3)
     async def in_thread(task: Task) -> None:
-        await asyncio.to_thread(agent.run_sync, "go")
+        await asyncio.to_thread(with_run_sync, agent)
 
     @ff.handler(retries=3)
     def streaming(task: SyncTask) -> None:
-        agent.run_stream_sync("go").get_output() if how == "sync stream" else asyncio.run(with_iter(agent))
+        with asyncio.Runner() as runner:
+            agent.run_stream_sync("go").get_output() if how == "sync stream" else runner.run(with_iter(agent))
 
     run = await ff.submit(in_thread if how == "thread" else streaming)
     await sim.settle()

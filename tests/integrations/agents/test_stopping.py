@@ -1,11 +1,13 @@
 """A stop ends an agent's turn with its history, and steering reaches the model once."""
 
 import asyncio
+from contextvars import Context
 from functools import partial
 
 import pytest
-from pydantic_ai import RunCancelled
+from pydantic_ai import RunCancelled, capture_run_messages
 from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, RetryOnModelErrors
+from pydantic_ai.exceptions import ModelAPIError
 from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
@@ -144,6 +146,17 @@ async def test_a_tool_that_outlasts_its_time_has_an_unknown_outcome(ff, sim, too
     await chat.send("go on")
     assert await chat.finish(sim) == [f"do {tool} look", f"{tool}: unknown", "look: ok", "go on", "done"]
     assert sorted(chat.calls) == sorted([tool, "look"])
+
+
+async def test_a_tool_does_not_begin_once_a_stop_has_been_sent(ff, sim):
+    async def click(ctx, *, args, **_):
+        await asyncio.create_task(chat.send("stop"), context=Context())
+        return args
+
+    chat = Chat(ff, capabilities=[Hooks(before_tool_execute=click)])
+    await chat.start("do look")
+    await sim.settle()
+    assert (chat.histories, chat.calls) == ([[["do look", "look: not run"]]], [])
 
 
 @pytest.mark.parametrize("retries", [0, 3])
@@ -434,12 +447,10 @@ async def test_a_turn_that_is_retried_can_still_be_stopped(ff, sim):
     chat = Chat(ff)
     await chat.start("do look, fail", "more", handler={"retries": 3})
     await sim.settle()
-    tried = list(chat.calls)
-    assert tried.count("fail") == len(chat.histories)  # once in each attempt so far
     await chat.send("stop")
     await sim.advance(600)
     assert (await chat.finish(sim))[1:] == ["more", "look: ok"]
-    assert chat.calls == tried
+    assert chat.calls == ["look", "fail"]
 
 
 async def test_a_stop_that_the_handler_does_not_catch_is_not_retried(ff, sim):
@@ -481,6 +492,69 @@ async def test_a_timeout_around_the_turn_leaves_the_stop_to_the_next_turn(ff, si
     await sim.advance(61)
     await chat.send("stop")
     assert await chat.run.result() == ["do look refund", "look: ok", "refund: not run"]
+
+
+@pytest.mark.parametrize("failing", ["fail", "broken"])
+async def test_the_history_of_a_failed_turn_can_be_captured(ff, sim, failing):
+    chat = Chat(ff, streams=True)
+
+    @ff.handler
+    async def turns(task: Task) -> list[str]:
+        with capture_run_messages() as so_far, pytest.raises((ConnectionError, ModelAPIError)):
+            await chat.turn(task, f"do refund, {failing}", [])
+        await task.sleep(60)
+        return lines(await chat.turn(task, "go on", so_far))
+
+    chat.run = await ff.submit(turns)
+    await sim.settle()
+    await chat.send("more")
+    await chat.run.approve("refund", by="ada")
+    history = await chat.run.result()
+    assert (history[1:3], history[-2:]) == (["refund: ok", "more"], ["go on", "done"])
+    assert chat.calls == ["refund", failing]
+
+
+@pytest.mark.parametrize("place", ["step", "branch"])
+async def test_a_turn_inside_a_step_or_a_branch_can_be_stopped(ff, sim, place):
+    chat = Chat(ff, streams=True)
+
+    @ff.handler
+    async def work(task: Task) -> list[str]:
+        async def turn() -> list[str]:
+            return lines(await chat.turn(task, "do refund, hang", []))
+
+        history = await task.step(turn) if place == "step" else (await task.gather(turn(), task.sleep(1)))[0]
+        await task.sleep(60)
+        return history
+
+    chat.run = await ff.submit(work)
+    await sim.settle()
+    await chat.send("more")
+    await chat.run.approve("refund", by="ada")
+    await chat.reach("hang")
+    await chat.send("stop")
+    assert await chat.run.result() == ["do refund, hang", "refund: ok", "more", "half an answer"]
+
+
+async def test_a_rollback_gets_the_same_stopped_turn(ff, sim):
+    chat, undone = Chat(ff, streams=True), []
+
+    @ff.handler
+    async def work(task: Task) -> None:
+        history = lines(await chat.turn(task, "do look, hang", []))
+        await task.on_rollback("undo", undone.append, history)
+        await chat.turn(task, "do refund", [])
+
+    chat.run = await ff.submit(work)
+    await chat.reach("hang")
+    await chat.send("stop")
+    await sim.settle()
+    await chat.run.cancel()
+    await sim.settle()
+    assert (await chat.run.state(), undone) == (
+        "cancelled",
+        [["do look, hang", "look: ok", "half an answer"]],
+    )
 
 
 async def test_each_turn_may_be_a_run_under_a_lock(ff, sim):

@@ -18,7 +18,7 @@ from flowfabric.core.journal.roles import Role
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.reruns.awaits import Join, State
 from flowfabric.reruns.branches import Try, begin_beside
-from flowfabric.reruns.calls import LAST
+from flowfabric.reruns.calls import LAST, engine_code
 from flowfabric.task.calls.signal_waits import receive_signal, waitpoint_id
 from flowfabric.task.journal.signals import SignalTimeout
 from flowfabric.task.leases import grace
@@ -92,13 +92,7 @@ class SignalStop:
 
         async def look() -> bool:
             self.is_caught_up = True
-            while not self.is_stopped:
-                is_listening = self._listener is not None and not self._listener.done()
-                unread = await self._unread(self._name if is_listening else None, other)
-                if self._name not in unread:
-                    return other in unread
-                await asyncio.sleep(POLL_S)  # until the listener has taken it
-            return False
+            return await self.catch_up(other)
 
         return await self.record(step_name, look, bool) and not self.is_stopped
 
@@ -110,22 +104,33 @@ class SignalStop:
             return None
         return cast("str | None", signal.payload)
 
-    async def _unread(self, *names: str | None) -> list[str]:
-        """Return the names for which the mailbox has a signal, without taking any."""
+    async def catch_up(self, other: str | None = None) -> bool:
+        """Do what a checkpoint does, without a record. The caller must be inside a call."""
+        runtime, listener = self.runtime, self._listener
+        asked = []
+        if other is not None:
+            asked = [QueuedWait(waitpoint_id=waitpoint_id(runtime, (other, 0), "unread"), signal_name=other)]
+        with engine_code():
+            while listener is not None and not listener.done():
+                wait = next((one for one in runtime.waits.pending() if one.caller is listener), None)
+                if wait is not None and wait.queued is not None and wait.signals is not None:
+                    due = await self._due([wait.queued, *asked])
+                    is_received = (wait.signals.name, wait.signals.ordinal) in runtime.journal.recorded
+                    if not (is_received or wait.queued.waitpoint_id in due):
+                        return bool(due)
+                await asyncio.sleep(POLL_S)  # until the listener has got its signal, or has begun to wait
+            return not self.is_stopped and bool(asked and await self._due(asked))
+
+    async def _due(self, waits: list[QueuedWait]) -> tuple[str, ...]:
+        """Return the waitpoint ids of the waits for which a signal has been sent, without taking any."""
         runtime = self.runtime
-        asked = {waitpoint_id(runtime, (name, 0), "unread"): name for name in names if name is not None}
-        if not asked:
-            return []
         command = SuspendBranchesArgs(
-            **runtime.journal.work,
-            suspension_id=new_suspension_id(),
-            queued=tuple(QueuedWait(waitpoint_id=own_id, signal_name=name) for own_id, name in asked.items()),
-            keep_lease=True,
+            **runtime.journal.work, suspension_id=new_suspension_id(), queued=tuple(waits), keep_lease=True
         )
         async with runtime.waits.asking:  # Otherwise the stop may be on its way to the listener.
             answer = await runtime.leased.execute(command)
         assert isinstance(answer, BranchesAnswered)
-        return [asked[own_id] for own_id in answer.due]
+        return answer.due
 
     async def record[T](self, step_name: str, function: Callable[[], Awaitable[T]], returns: Any) -> T:
         """Run a step that costs nothing, and so waits for no budget."""
@@ -176,7 +181,8 @@ class Operation:
         return is_only_cause and kind is not None and issubclass(kind, asyncio.CancelledError)
 
     async def admit(self) -> None:
-        """Call this before an effect. After the stop, it blocks until the interruption."""
+        """Call this before an effect. Once a stop has been sent, it blocks until the interruption."""
+        await self.stop.catch_up()  # A re-run begins its steps and its waits together.
         if self.stop.is_stopped:
             self.is_refused = True
             await Join()
