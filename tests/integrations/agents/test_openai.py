@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import httpx2
 import openai
 import pytest
-from pydantic_ai import Agent, UsageLimits
+from pydantic_ai import Agent, RunCancelled, UsageLimits
 from pydantic_ai.capabilities import Instrumentation, ModelFallback
 from pydantic_ai.models.instrumented import InstrumentationSettings
 from pydantic_ai.models.openai import OpenAIChatModel
@@ -18,13 +18,14 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, emit_tokens, run_agent
 from flowfabric.testing import simulate
 from tests.observability.spans import Stage
+from tests.support.polling import until
 from tests.system.libraries.web import TLS
 
 pytestmark = pytest.mark.server
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Gives the server's next reply: a status, a text, ``pay``, ``no usage``, ``cut`` or ``broken``."""
+    """Gives the next reply: a status, a text, ``pay``, ``no usage``, ``cut``, ``broken``, ``hang``."""
 
     def do_POST(self):
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -43,16 +44,19 @@ class Handler(BaseHTTPRequestHandler):
             events = [json.dumps({**head, "choices": [one]}) for one in choices]
             events += [json.dumps({**head, "choices": [], **tail}), "[DONE]"]
             body = "".join(
-                f"data: {event}\n\n" for event in events[: 1 if reply in ("broken", "cut") else None]
+                f"data: {event}\n\n" for event in events[: 1 if reply in ("broken", "cut", "hang") else None]
             )
         else:
             choice = {"index": 0, "finish_reason": "stop", "message": message}
             body = json.dumps({**head, "object": "chat.completion", "choices": [choice], **tail})
         self.send_response(reply if isinstance(reply, int) else 200)
         self.send_header("Content-Type", "text/event-stream" if "data:" in body else "application/json")
-        self.send_header("Content-Length", str(len(body) + (reply == "broken")))
+        self.send_header("Content-Length", str(len(body) + (reply in ("broken", "hang"))))
         self.end_headers()
         self.wfile.write(body.encode())
+        if reply == "hang":
+            self.rfile.read(1)  # until the client closes the connection
+            self.server.replies.remove("closed")
 
     def log_message(self, *_):
         pass
@@ -197,3 +201,28 @@ async def test_five_requests_between_four_waits_show_as_five_in_the_trace(server
     requests = stage.all("ff.step support__model.request")
     assert [span.parent for span in requests] == [span.context for span in stage.all("chat any")]
     assert (len(requests), len(stage.all("execute_tool pay"))) == (5, 4)
+
+
+async def test_a_stop_closes_the_stream_and_keeps_its_text(ff, sim, server, model):
+    server.replies, started = ["hang", "closed"], []
+
+    async def watch(ctx, events):
+        async for event in events:
+            started.append(event)  # noqa: PERF401 - the test waits for the first
+
+    agent = agent_of(model, event_stream_handler=watch)
+
+    @ff.handler
+    async def work(task: Task) -> str:
+        with pytest.raises(RunCancelled) as stopped:
+            await run_agent(task, agent, "go", stop="stop")
+        await task.sleep(60)
+        history = stopped.value.all_messages()
+        return f"{history[-1].text} {(await run_agent(task, agent, 'more', message_history=history)).output}"
+
+    run = await ff.submit(work)
+    await until(lambda: started)
+    await run.signal("stop")
+    await until(lambda: not server.replies)
+    server.replies = ["on"]
+    assert await run.result() == "hang on"

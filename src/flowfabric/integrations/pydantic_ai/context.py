@@ -53,7 +53,8 @@ class AgentContext:
 
     def in_step(self) -> AgentContext:
         """Return the context for the function of a step that the current code runs."""
-        return replace(self, is_in_step=True, control=None, operation=self.control and self.control.operation)
+        operation = None if self.control is None else self.control.operation
+        return replace(self, is_in_step=True, control=None, operation=operation)
 
     @property
     def has_old_names(self) -> bool:

@@ -304,11 +304,12 @@ class Invocation:
             if self.leased.has_codecs and self.leased.hides_values:
                 await self.leased.load_fingerprint_key()
             runtime.handler, runtime.arguments, runtime.dependencies = handler, kept, self._provided
-            runtime.borrow, runtime.task = self._worker.providers.borrow, ref(task)
+            runtime.borrow = self._worker.providers.borrow
             if not is_new:
                 runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
             arguments.insert(0, task if handler.is_async else SyncTask(task))
             runtime.run.run_calls, runtime.run.runtime = JournalledCalls(runtime), ref(runtime)
+            runtime.task = ref(task)
         return arguments
 
     @asynccontextmanager
