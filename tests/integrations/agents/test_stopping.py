@@ -109,10 +109,11 @@ async def test_a_turn_that_was_stopped_while_its_budget_was_closed_makes_no_furt
     await ff.create_budget("models", hard={"tokens": 1}, reset_every=3_600, on_hard_limit="pause")
     await chat.start("do look", handler={"budgets": ["models"]})
     await sim.settle()
+    assert (chat.calls, len(chat.requests)) == (["look"], 1)
     await chat.send("stop")
     await sim.advance(3_601)
-    assert (await chat.finish(sim))[0] == "do look"
-    assert (chat.calls, len(chat.requests)) == ([], 1)
+    assert await chat.finish(sim) == ["do look", "look: ok"]
+    assert len(chat.requests) == 1
 
 
 async def test_a_stop_that_is_waiting_costs_no_request(ff, sim):
