@@ -311,6 +311,7 @@ class Invocation:
                 runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
             arguments.insert(0, task if handler.is_async else SyncTask(task))
             runtime.run.run_calls, runtime.run.runtime = JournalledCalls(runtime), ref(runtime)
+            runtime.task = ref(task)
         return arguments
 
     @asynccontextmanager
