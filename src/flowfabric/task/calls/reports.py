@@ -1,4 +1,4 @@
-"""Stream frames and progress reports, which have no journal entries and are sent again by every run."""
+"""Stream frames and progress reports, which have no journal entries."""
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -7,7 +7,8 @@ from typing import Any, Final
 from flowfabric.codec import encode_value
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
-from flowfabric.reruns.branches import is_inside_step
+from flowfabric.reruns.branches import current_tries, is_inside_step
+lazy from flowfabric.task.calls.repeated_frames import is_stored
 lazy from flowfabric.task.runtime import Runtime
 
 before_emit: Final[ContextVar[Callable[[], Awaitable[None]] | None]] = ContextVar(
@@ -21,11 +22,21 @@ async def emit(
 ) -> None:
     """Implement ``Task.emit``."""
     frame = new_frame(runtime, frame_type, payload, correlation_id, mode)
-    async with runtime.journal.unjournalled("emit"):
-        if (until_sent := before_emit.get()) is not None:
+    make_interruptible()
+    async with runtime.journal.unjournalled("emit") as call:
+        # A step sends its text again whenever it runs, and so the frames among that text.
+        if is_inside_step() and (until_sent := before_emit.get()) is not None:
             await until_sent()
+        elif runtime.matcher.is_rerun and is_stored(runtime, call, frame):
+            return
         async with runtime.frames.admitted():
             await runtime.leased.execute(frame)
+
+
+def make_interruptible() -> None:
+    """Let a cancellation interrupt the steps around the caller at once, because they stream their output."""
+    for enclosing in current_tries():
+        enclosing.is_interruptible = True
 
 
 def new_frame(

@@ -101,6 +101,7 @@ class JournalGuard:
         """Drop the entries, because the run has ended."""
         self._entries, self.received_sets = (), ReceivedSets()
         self._calls_by_path, self._last_calls, self._unreached_calls, self._rollback_calls = {}, {}, [], []
+        self._last_begun = {}
 
     def compare(
         self,
@@ -419,6 +420,10 @@ class JournalGuard:
         """Return whether the last recorded call of a branch, or of it and those inside it, is unreached."""
         return not all(map(self._is_reached, self._last_calls.get((path, with_nested), ())))
 
+    def entries_ahead(self, path: str) -> list[JournalEntry]:
+        """Return the entries of the last call that a branch has begun, unless this run has reached it."""
+        return [entry for entry in self._last_begun.get(path, ()) if not self._is_reached(entry)]
+
     def last_unreached(self, since: JournalEntry | None) -> JournalEntry | None:
         """Return the last call that a rollback has yet to reach, unless it was recorded before ``since``."""
         calls = self._rollback_calls
@@ -542,6 +547,27 @@ class JournalGuard:
             for outer in {"", *roles.enclosing_paths(path)}:
                 calls[outer, True].append(entry)
         return {scope: _latest(entries) for scope, entries in calls.items()}
+
+    @cached_property
+    def _last_begun(self) -> dict[str, list[JournalEntry]]:
+        """Each branch's last calls, also in steps. An attached or nested entry stands for a missing one."""
+        begun = defaultdict(list)
+        for entry in self._entries:
+            role, path = role_of(entry), _path_of(entry)
+            if path is None or entry.is_optional or role is Role.UNDO:
+                continue
+            keys = [outer for outer, _ in roles.enclosing_calls(path)]
+            if role in roles.SUFFIXES and (owner := roles.owner_of(entry.name)):
+                keys.append(owner)
+            if role in roles.CALLS:
+                begun[path].append(entry)
+            for name, ordinal in keys:
+                if (name, ordinal) not in self._journal.recorded and not roles.is_digest(name):
+                    begun[roles.split(name)[0]].append(replace(entry, name=name, ordinal=ordinal))
+        return {
+            path: [one for one in _latest(entries) if one.ordinal not in self.leftovers.get(one.name, ())]
+            for path, entries in begun.items()
+        }
 
     @cached_property
     def _rollback_calls(self) -> list[JournalEntry]:
