@@ -78,6 +78,13 @@ def _benchmarks(arguments: argparse.Namespace) -> Iterator[Benchmark]:
             yield from ((name, partial(measure, store)) for store in _stores_of(name, arguments))
         else:
             yield name, partial(_measure_alone, name, arguments)
+        if name == "tokens":
+            paced = partial(
+                import_module("bench.tokens").measure_paced, tokens=arguments.count, rounds=arguments.rounds
+            )
+            for store in _stores_of(name, arguments):
+                for source in dict.fromkeys((None, arguments.baseline)):
+                    yield name, partial(paced, store, source=source)
 
 
 def _measure_alone(name: str, arguments: argparse.Namespace) -> list[Figure]:
@@ -97,7 +104,7 @@ def _stores_of(name: str, arguments: argparse.Namespace) -> list[StoreSetup]:
         return []
     if arguments.valkey:
         return [StoreSetup("valkey", appendfsync=arguments.valkey)]
-    usual = ("postgres", "valkey") if name in SHARING else scale.COMPARISONS[name].stores
+    usual = ("postgres", "valkey") if name in (*SHARING, "tokens") else scale.COMPARISONS[name].stores
     return [StoreSetup(kind) for kind in (["postgres"] if arguments.postgres else usual)]
 
 

@@ -180,7 +180,7 @@ async def test_a_fork_and_a_corrected_input_get_frames_of_their_own(ff, sim):
     run = await ff.submit(book, "old")
     await run.wait()
     assert await frames(await run.fork("send")) == ["old"]
-    await run.replay(input="new")
+    await run.replay(input="new", keep_journal=True)
     assert await frames(run) == ["old", "new"]
 
 

@@ -753,10 +753,11 @@ class Run[T]:
         return None if document is None else msgspec.json.decode(document, type=dict[str, Any])
 
     def follow(self, after: str | None = None) -> Updates:
-        """Follow the run's state, progress, notes and frames: ``async for update in run.follow()``.
+        """Follow the run's state, progress, notes, frames and approvals with ``async for``.
 
         Iteration stops when the run has ended. Every frame is delivered once. For state, progress and notes,
-        intermediate values may be skipped, but the latest value is always delivered.
+        intermediate values may be skipped, but the latest value is always delivered. An approval is reported
+        when it opens or is edited, and to each reader that starts or resumes while it is open.
 
         Args:
             after: where to resume: the ``cursor`` of the last handled update, or a browser's

@@ -1,4 +1,4 @@
-"""Following a run's state, progress, notes and frames, for ``Run.follow`` and the server's live route.
+"""Following a run's state, progress, notes, frames and approvals, for ``Run.follow`` and live routes.
 
 No state is kept per reader. A reader's cursor is a position in the store, so it can resume in any process.
 """
@@ -16,12 +16,14 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import msgspec
 
 from flowfabric import errors
+from flowfabric.client.approvals import open_approval
 from flowfabric.client.timeline import AMONG_FRAMES, Entry, Moment, Page, Timeline
 from flowfabric.codec import JSON, Undecodable, decode_value
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_START
 from flowfabric.contracts.notes import ReadNotesArgs
+from flowfabric.contracts.questions import ListQuestionsArgs, QuestionInfo
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
@@ -31,11 +33,13 @@ from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.json_text import exact_text, parse_exact
 from flowfabric.util.sse import END, Message, encoded, heartbeat
 lazy from flowfabric.contracts.wire import to_wire
+lazy from flowfabric.core.call_secrets import without_call_secrets
 lazy from flowfabric.engine.interface import AnyEngine
 
 FRAME_ROWS: Final = 16
 """The number of frames per page. It is small, because frames may be large and a page is held in memory."""
 AFTER_ALL_FRAMES: Final = (sys.maxsize,)
+APPROVAL_FIELDS: Final = ("name", "waitpoint_id", "question", "arguments", "editable")
 POLL_MS: Final = 2_000
 """The shortest interval at which a reader polls the store, in case it missed a notification."""
 HEARTBEAT_S: Final = 15
@@ -43,10 +47,10 @@ HEARTBEAT_S: Final = 15
 
 
 class Update(msgspec.Struct, frozen=True):
-    """One change to a run: a new state, progress, note or stream frame."""
+    """One change to a run: a new state, progress, note, stream frame or approval."""
 
     name: str
-    """The type of update: ``state``, ``progress``, ``note``, ``frame`` or (for the last) ``ended``."""
+    """The type of update: ``state``, ``progress``, ``note``, ``frame``, ``approval`` or ``ended``."""
     content: dict[str, Any]
     cursor: str
     """The cursor to pass to ``follow(after=...)`` to resume after this update."""
@@ -105,7 +109,7 @@ class Updates:
                     yield Update(message.name, _content_of(message, self._parse), message.cursor)
 
     async def _read_messages(self) -> AsyncGenerator[Message | None]:
-        """Yield each update message, and yield None whenever no further message is available yet."""
+        """Yield each update message, and yield None whenever the reader has caught up with the store."""
         if self._after == END:
             return
         execution_id = await self._find()
@@ -129,9 +133,10 @@ class Updates:
                             )
                         current_attempt = attempt
                     yield message
+                if not (source.is_behind or source.is_finished):
+                    yield None
                 if not messages:
                     is_new_reader = False
-                    yield None
                     async with waiting_for_others():
                         await changes.wait_or_poll(POLL_MS)
 
@@ -178,7 +183,7 @@ def _content_of(message: Message, parse: Callable[[bytes], Any]) -> dict[str, An
             }
         case "state" | "ended":
             return {"state": content["public_state"], **content}
-        case "note":
+        case "note" | "approval":
             return {name: parse(exact_text(value).encode()) for name, value in content.items()}
         case _:
             return content
@@ -276,12 +281,21 @@ class RunSource:
         self._notes: dict[str, Any] = {}
         self._notes_version = (0, 0)
         self._notes_position: tuple[int, ...] = ()
+        self._waitpoint_ids: tuple[str, ...] = ()
+        """The open waitpoints among which approvals were last looked for."""
+        self._approvals: dict[str, str] = {}
+        """The arguments of the open approvals that the reader has, by their waitpoints."""
         self.is_finished = False
 
     @property
     def cursor(self) -> str:
         """The cursor from which to resume after all messages read so far."""
         return str(self._position)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last read may have left stored history unread."""
+        return self._timeline.is_behind
 
     async def read(self) -> list[Message]:
         """Return the next messages, without waiting.
@@ -309,6 +323,8 @@ class RunSource:
             if has_frames:
                 # More frames may precede the remaining values, so the next read places those that it can.
                 changes = [one for one in changes if one.after == AFTER_ALL_FRAMES and one.name != "state"]
+            else:
+                messages += await self._new_approvals(view)
             messages += map(self._message_of, changes)
         if view.completed_at is not None and not entries:
             self.is_finished = True
@@ -323,6 +339,31 @@ class RunSource:
             self._notes, self._notes_version = parse_exact(notes.document), version
             self._notes_position = notes.position
         return view
+
+    async def _new_approvals(self, view: RunView) -> list[Message]:
+        """Report the approvals that have opened or were edited, without secrets, as for a browser."""
+        opened, known = view.open_waitpoint_ids, self._approvals
+        if opened == self._waitpoint_ids and not known:
+            return []
+        questions, cursor = list[QuestionInfo](), None
+        while opened:
+            page = await self._execute(
+                ListQuestionsArgs(execution_id=self._execution_id, approvals_only=True, cursor=cursor)
+            )
+            # One that is newer than the view may follow frames that have not been read.
+            questions += [one for one in page.questions if one.waitpoint_id in opened]
+            if (cursor := page.next_cursor) is None:
+                break
+        self._waitpoint_ids, self._approvals = opened, {one.waitpoint_id: one.arguments for one in questions}
+        approvals = [
+            open_approval(without_call_secrets(one), is_exact=True)
+            for one in questions
+            if known.get(one.waitpoint_id) != one.arguments
+        ]
+        return [
+            Message("approval", {name: getattr(one, name) for name in APPROVAL_FIELDS}, self.cursor)
+            for one in approvals
+        ]
 
     def _changes(self, view: RunView) -> list[Change]:
         """Return the current values that have not been sent, in their order among the frames."""

@@ -57,6 +57,8 @@ class RunView(Value):
     """The parameters for which the input was accepted. None if they were not recorded."""
     failing: FailingTry | None = None
     """The error and the next try, while a step, a compensation or the handler is being retried."""
+    open_waitpoint_ids: tuple[str, ...] = ()
+    """The ids of the run's open waitpoints, which include those of its approvals."""
 
     @property
     def tenant(self) -> str | None:

@@ -11,6 +11,8 @@ from flowfabric.contracts.words import Word
 
 RUNNING_STEPS_MAX: Final = 8
 """The maximum number of running steps that a lease renewal reports."""
+STREAM_STEP_SUFFIX: Final = "__event_stream_handler"
+"""The end of the name of a step that only passes an agent's event on, and that lists leave out by default."""
 
 
 class StepInProgress(Value):
@@ -66,3 +68,5 @@ class ReadStepsArgs(Command[RecordedSteps]):
     order: StepOrder = StepOrder.RECORDED
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
+    with_stream_steps: bool = False
+    """Whether to include the steps that only pass an agent's events on."""

@@ -20,6 +20,7 @@ from flowfabric.core.question_texts import CHANGED_TO, DIGEST_IS
 from flowfabric.errors import InvalidInput
 from flowfabric.util.json_text import exact_text, parse_exact
 from flowfabric.util.redaction import MASK
+lazy from flowfabric.contracts.questions import QuestionInfo
 lazy from flowfabric.core.records import Question
 
 LISTED_SECRETS: Final = "x-flowfabric-secrets"
@@ -82,6 +83,21 @@ def masked_question(question: Question, answer_schema: str) -> Question:
         return question
     return replace(
         question, text=masked_text(question.text, names), edited=masked_text(question.edited, names)
+    )
+
+
+def without_call_secrets(question: QuestionInfo) -> QuestionInfo:
+    """Return an open question with asterisks for the secrets of its call."""
+    if not (question.arguments and (names := secret_names(question.payload_schema))):
+        return question
+    return replace(
+        question,
+        question=masked_text(question.question, names),
+        arguments=masked_text(question.arguments, names),
+        answers=tuple(
+            replace(answer, payload=masked_answer(answer.payload.encode(), names).decode())
+            for answer in question.answers
+        ),
     )
 
 

@@ -44,6 +44,7 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
 from flowfabric.contracts.steps import RecordedStep
+from flowfabric.contracts.streams import StreamFrame
 from flowfabric.core.payloads.call_digests import submitted_digests
 from flowfabric.core.payloads.coded_payloads import (
     MARKER,
@@ -166,14 +167,23 @@ class Codecs:
         return twin
 
     async def encode(
-        self, data: bytes, encoding: str | None, *, is_compared: bool = False, items: int | None = None
+        self,
+        data: bytes,
+        encoding: str | None,
+        *,
+        is_compared: bool = False,
+        items: int | None = None,
+        offloads: bool = True,
     ) -> tuple[bytes, str | None]:
-        """Return a payload to store, with its encoding. With ``is_compared``, it includes a digest."""
+        """Return a payload to store, with its encoding. With ``is_compared``, it includes a digest.
+
+        A payload in which no sweep looks for references, such as a frame's, needs ``offloads=False``.
+        """
         if self.is_read_only or coded_header(data, encoding) is not None:
             return data, encoding
         body, names = data, []
         for name, codec in self._codecs.items():
-            if _is_left_as_it_is(codec, body):
+            if _is_left_as_it_is(codec, body) or (codec is self.offload and not offloads):
                 continue
             if (changed := await self._apply(name, "encode", body)) is not None:
                 body = changed
@@ -312,6 +322,10 @@ class Codecs:
                 changes |= {name: plain[0], **({encoding_name: plain[1]} if encoding_name else {})}
         if type(result) is JournalEntry:
             changes |= await self._entry_changes(result)
+        elif type(result) is StreamFrame:
+            header = coded_header(result.payload, result.fields.get("encoding"))
+            if (plain := await self._decoded(result.payload, header)) is not None:
+                changes = {"payload": plain[0], "fields": result.fields | {"encoding": plain[1]}}
         return replace(result, **changes) if changes else result
 
     async def _entry_changes(self, entry: JournalEntry) -> dict[str, Any]:

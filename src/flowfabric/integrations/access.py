@@ -8,7 +8,7 @@ which then stays open.
 
 import threading
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
@@ -18,7 +18,7 @@ from flowfabric import sync
 from flowfabric.app import FlowFabric
 from flowfabric.client.runs import Run
 from flowfabric.client.sync.app_loop import AppLoop
-from flowfabric.client.sync.portal import INSIDE
+from flowfabric.client.sync.portal import INSIDE, Each
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers import Handler
 from flowfabric.handlers.dependencies import app_dependencies
@@ -38,6 +38,12 @@ def access_to(ff: FlowFabric | sync.FlowFabric) -> AppAccess:
     """Return an app's access, which all its integrations share."""
     found: AppAccess = vars(ff).get("_access") or vars(ff).setdefault("_access", AppAccess(ff))
     return found
+
+
+def blocking_iterator[T](run: sync.Run[Any], source: AsyncGenerator[T]) -> Iterator[T]:
+    """Iterate over an async generator in the event loop of a sync run's app, and close it afterwards."""
+    with Each(run._portal, source) as items:
+        yield from items
 
 
 def call_outside_loop(function: Callable[[], None]) -> None:

@@ -11,11 +11,17 @@ from flowfabric.contracts.base import Command
 from flowfabric.contracts.history import ListSignalsPage
 from flowfabric.contracts.journal import JournalEntry, JournalPage
 from flowfabric.contracts.leases import ClaimedWork
-from flowfabric.contracts.questions import QuestionInfo, QuestionsPage
+from flowfabric.contracts.questions import QuestionsPage
 from flowfabric.contracts.signals import ObservedSignals
 from flowfabric.contracts.steps import RecordedStep, RecordedSteps
 from flowfabric.core import indexes
-from flowfabric.core.call_secrets import masked_answer, masked_result, masked_text, secret_names
+from flowfabric.core.call_secrets import (
+    masked_answer,
+    masked_result,
+    masked_text,
+    secret_names,
+    without_call_secrets,
+)
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.core.records import Execution, Waitpoint
 from flowfabric.engine.operations.lists import load_all, load_one, members
@@ -45,21 +51,6 @@ async def with_calls_masked[R](engine: Engine, command: Command[R], outcome: R) 
         found = replace(found, **{field: _masked(part, names) for field, part in parts.items() if names})
     masked: R = found
     return masked
-
-
-def without_call_secrets(question: QuestionInfo) -> QuestionInfo:
-    """Return an open question with asterisks for the secrets of its call."""
-    if not (question.arguments and (names := secret_names(question.payload_schema))):
-        return question
-    return replace(
-        question,
-        question=masked_text(question.question, names),
-        arguments=masked_text(question.arguments, names),
-        answers=tuple(
-            replace(answer, payload=masked_answer(answer.payload.encode(), names).decode())
-            for answer in question.answers
-        ),
-    )
 
 
 def _may_show_a_call(part: Any) -> bool:

@@ -97,9 +97,11 @@ class Integration:
         """Return the meter for one paid call, to be entered inside the call's step."""
         return PaidCall(self._runtime, name, reserve, host)
 
-    def text_frames(self, frame_type: str, correlation_id: str | None) -> TextFrames:
+    def text_frames(
+        self, frame_type: str, correlation_id: str | None, *, is_value: bool = False
+    ) -> TextFrames:
         """Return a writer that stores text as frames, without waiting for the store after each piece."""
-        return TextFrames(self._runtime, frame_type, correlation_id)
+        return TextFrames(self._runtime, frame_type, correlation_id, is_value=is_value)
 
     def has_counted(self, answer_id: str) -> bool:
         """Return whether this execution has counted an answer that can be fetched again."""

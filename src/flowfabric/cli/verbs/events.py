@@ -161,6 +161,8 @@ def _update_line(update: Update) -> str:
             parts = [content["type"], _as_text(content["payload"])]
         case "progress":
             parts = [content["percent"] is not None and f"{content['percent']}%", content["message"]]
+        case "approval":
+            parts = [content["name"], content["question"]]
         case "note":
             parts = [f"{name}={_as_text(value)}" for name, value in content.items()]
         case _:

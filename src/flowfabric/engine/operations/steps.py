@@ -7,7 +7,7 @@ import msgspec
 from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
 from flowfabric.core.indexes import JOURNAL, index_scope
-from flowfabric.core.journal.roles import is_listed_step, shown_parts
+from flowfabric.core.journal.roles import is_listed_step, is_stream_step, shown_parts
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.engine.operations.journal import PAGE_ENTRIES
 from flowfabric.engine.operations.lists import index_pages, load_all, require_execution
@@ -44,7 +44,8 @@ async def read_steps(engine: Context, args: ReadStepsArgs, envelope: Envelope) -
         raise InvalidInput(field="cursor", value=repr(cursor), rule="a cursor that this list has returned")
     execution = await require_execution(engine, args.execution_id, envelope.namespace)
     first = int(cursor)
-    steps = await _scan(engine, execution, first + args.limit if args.order is StepOrder.RECORDED else None)
+    wanted = first + args.limit if args.order is StepOrder.RECORDED else None
+    steps = await _scan(engine, execution, wanted, with_stream_steps=args.with_stream_steps)
     numbered = list(enumerate(steps, 1))
     if args.order is StepOrder.SLOWEST:
         numbered.sort(key=lambda item: -item[1].duration_ms)
@@ -64,7 +65,9 @@ async def read_steps(engine: Context, args: ReadStepsArgs, envelope: Envelope) -
     )
 
 
-async def _scan(engine: Context, execution: Execution, wanted: int | None) -> list[_Step]:
+async def _scan(
+    engine: Context, execution: Execution, wanted: int | None, *, with_stream_steps: bool
+) -> list[_Step]:
     """Return the steps in their order: all of them, or at least one more than the first ``wanted``."""
     scope = index_scope(execution.execution_id, str(execution.journal_generation))
     has_start_times = execution.journal_format >= FORMAT_3
@@ -84,6 +87,7 @@ async def _scan(engine: Context, execution: Execution, wanted: int | None) -> li
             )
             for _, version, entry in loaded.rows
             if isinstance(entry, JournalRecord) and is_listed_step(entry, has_start_times=has_start_times)
+            if with_stream_steps or not is_stream_step(entry)
         )
     return sorted(steps)
 

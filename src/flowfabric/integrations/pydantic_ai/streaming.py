@@ -29,7 +29,7 @@ _ends: Final[ContextVar[list[str | None] | None]] = ContextVar("flowfabric_answe
 async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStreamEvent]) -> None:
     """Emit the model's text as ``token`` frames. Pass this function as the ``event_stream_handler``.
 
-    Tokens that arrive while a frame is being stored share the next frame.
+    The first token is sent at once, and later ones are joined for 100 ms.
 
     Each response is enclosed in two empty frames, ``answer_start`` and ``answer_end``. An interrupted
     response has no ``answer_end``. The frames of a model request and its retries share one
@@ -45,19 +45,26 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
             if isinstance(event, PartStartEvent) and not has_started:
                 has_started = True
                 await task.emit("answer_start", "", correlation_id=request)
-            match event:
-                case (
-                    PartStartEvent(part=TextPart(content=text))
-                    | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
-                ):
-                    if request is None:  # Outside its step, a response is complete and comes in whole parts.
-                        await emit_text(task, "token", text, request)
-                    else:
-                        await tokens.write(text)
+            if request is None:  # Outside its step, a response is complete and comes in whole parts.
+                await emit_text(task, "token", text_of(event), request)
+            else:
+                await tokens.write(text_of(event))
     if has_started and (ends := _ends.get()) is not None:
         ends.append(request)
     elif has_started:
         await task.emit("answer_end", "", correlation_id=request)
+
+
+def text_of(event: AgentStreamEvent) -> str:
+    """Return the text that an event adds to a model's answer."""
+    match event:
+        case (
+            PartStartEvent(part=TextPart(content=text))
+            | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
+        ):
+            return text
+        case _:
+            return ""
 
 
 @asynccontextmanager

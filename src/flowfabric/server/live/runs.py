@@ -43,6 +43,16 @@ class FrameUpdate(msgspec.Struct, tag="frame"):
     attempt: int
 
 
+class ApprovalUpdate(msgspec.Struct, tag="approval"):
+    """An approval is open, or its arguments were edited. Each connection starts with those that are open."""
+
+    name: str
+    waitpoint_id: str
+    question: str
+    arguments: dict[str, Any] | None
+    editable: bool
+
+
 class EndedUpdate(msgspec.Struct, tag="ended"):
     """The run has ended. This is the last message."""
 
@@ -55,7 +65,9 @@ class ErrorUpdate(msgspec.Struct, tag="error"):
     error: str
 
 
-RunUpdate: TypeAlias = StateUpdate | ProgressUpdate | NoteUpdate | FrameUpdate | EndedUpdate | ErrorUpdate
+RunUpdate: TypeAlias = (
+    StateUpdate | ProgressUpdate | NoteUpdate | FrameUpdate | ApprovalUpdate | EndedUpdate | ErrorUpdate
+)
 
 
 class RunUpdateSource(RunSource):
@@ -93,6 +105,8 @@ class RunUpdateSource(RunSource):
                 return ProgressUpdate(**content)
             case "note":
                 return NoteUpdate(content)
+            case "approval":
+                return ApprovalUpdate(**content)
             case "frame":
                 fields = content["fields"]
                 return FrameUpdate(fields["frame_type"], *_payload_of(fields), content["attempt_index"])

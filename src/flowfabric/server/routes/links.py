@@ -25,9 +25,9 @@ from flowfabric.contracts.suspensions import (
     PendingWaitpointInfo,
     ReadWaitpointTokenArgs,
 )
+from flowfabric.core.call_secrets import without_call_secrets
 from flowfabric.core.tokens import personal_token
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.server.call_secrets import without_call_secrets
 from flowfabric.server.forms import (
     FormField,
     field_errors,

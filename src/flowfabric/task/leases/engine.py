@@ -178,7 +178,9 @@ class LeasedEngine:
         if self.lease.shields is not None and journal_key is not None:
             self.lease.shields.remove(journal_key)
 
-    async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
+    async def encode(
+        self, data: bytes, encoding: str | None, *, offloads: bool = True
+    ) -> tuple[bytes, str | None]:
         """Apply the app's codecs to a value. A failure is retried, because the work is done already.
 
         Raises:
@@ -186,9 +188,9 @@ class LeasedEngine:
             LeaseLostInterrupt: the lease was lost or the handler was stopped while a codec kept failing.
         """
         codecs = self.engine.codecs
-        return (
-            (data, encoding) if codecs is None else await self._coded(partial(codecs.encode, data, encoding))
-        )
+        if codecs is None:
+            return data, encoding
+        return await self._coded(partial(codecs.encode, data, encoding, offloads=offloads))
 
     async def keyed_digest(self, data: bytes) -> bytes:
         """Return a digest from which hidden data cannot be guessed. A failure is retried as in ``encode``."""

@@ -208,6 +208,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         input_name=execution.input_name,
         input_binding=execution.input_binding,
         failing=failing_try_of(execution),
+        open_waitpoint_ids=execution.open_waitpoint_ids,
         superseded_by=successor_of(execution),
         needed_lock=None if execution.lock is None or is_terminal(execution) else execution.lock.name,
     )

@@ -1,0 +1,1 @@
+"""An agent whose model streams its tokens at a steady rate."""
