@@ -6,7 +6,7 @@ They are masked before they are stored, because a server could not find a secret
 import json
 from dataclasses import replace
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from pydantic import TypeAdapter
 from pydantic_ai import RunContext
@@ -23,7 +23,7 @@ from flowfabric.core.call_secrets import masked_result
 from flowfabric.core.password_fields import hide_members, password_names
 from flowfabric.util.redaction import MASK
 
-_ARGUMENTS = frozenset({"args", "validated_args", "override_args"})
+_ARGUMENTS: Final = frozenset({"args", "validated_args", "override_args"})
 
 
 class EventMasks:
@@ -58,7 +58,8 @@ class EventMasks:
                 return self._line(event)
 
     def _line(self, event: AgentStreamEvent) -> str:
-        data = _adapter_of(type(event)).dump_python(event, mode="json", fallback=str)
+        event_class: type = type(event)
+        data = _adapter_of(event_class).dump_python(event, mode="json", fallback=str)
         return json.dumps(self._masked(data) if self._all else data, separators=(",", ":")) + "\n"
 
     def _masked(self, data: Any) -> Any:

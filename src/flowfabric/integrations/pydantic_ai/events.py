@@ -7,13 +7,13 @@ or ``_FAILED``. A series that was cut off has no last line.
 
 # ruff: noqa: SLF001 - the reader needs the frames' correlation ids, and the sync run's async twin
 
-import asyncio
 import base64
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import cache, cached_property
 from typing import Any, Final, Self
 
 import msgspec
@@ -39,6 +39,7 @@ FRAME_TYPE: Final = "agent_events"
 _END: Final = '"end"'
 _FAILED: Final = '"failed"'
 _OF_MODEL: Final = (PartStartEvent, PartDeltaEvent, PartEndEvent, messages.FinalResultEvent)
+_CUSTOM: Final = (messages.CustomEvent, messages.CapabilityEvent)
 
 
 class _Header(msgspec.Struct, frozen=True):
@@ -168,10 +169,7 @@ class AgentEvents:
 
 
 async def _read_events(run: Run[Any]) -> AsyncGenerator[AgentStreamEvent]:
-    # A new adapter knows the custom events that the program has declared by now. It takes long to build.
-    config = ConfigDict(val_json_bytes="base64")
-    reader = _Reader(await asyncio.to_thread(TypeAdapter, AgentStreamEvent, config=config))
-    state = None
+    reader, state = _Reader(), None
     async with aclosing(run.follow()._read_messages()) as updates:
         while state is None:
             with reading_values():
@@ -225,8 +223,7 @@ class _Series:
 class _Reader:
     """The series of a run, put into one sequence of events without overlaps and repetitions."""
 
-    def __init__(self, adapter: TypeAdapter[AgentStreamEvent]) -> None:
-        self._adapter = adapter
+    def __init__(self) -> None:
         self._open: dict[str, _Series] = {}
         """The series that are being written, by their ids."""
         self._unshown: dict[str, _Series] = {}
@@ -259,7 +256,7 @@ class _Reader:
                 series.is_over, series.is_complete, series.has_failed = True, whole == _END, whole == _FAILED
                 del self._open[series_id]
             else:
-                series.events.append(self._adapter.validate_json(whole))
+                series.events.append(self._parse(whole))
         series.rest += rest
 
     def take(self) -> Iterator[AgentStreamEvent]:
@@ -308,6 +305,15 @@ class _Reader:
             )
             yield messages.FunctionToolResultEvent(result)
 
+    def _parse(self, line: str) -> AgentStreamEvent:
+        event = _adapter().validate_json(line)
+        return self._custom.validate_json(line) if isinstance(event, _CUSTOM) else event
+
+    @cached_property
+    def _custom(self) -> TypeAdapter[AgentStreamEvent]:
+        """An adapter that also knows the classes that the program has declared since the first was built."""
+        return _adapter.__wrapped__()
+
     def _show(self, series: _Series) -> Iterator[AgentStreamEvent]:
         for event in series.events[series.shown :]:
             series.shown += 1
@@ -323,6 +329,11 @@ class _Reader:
                 case _:
                     pass
             yield event
+
+
+@cache
+def _adapter() -> TypeAdapter[AgentStreamEvent]:
+    return TypeAdapter(AgentStreamEvent, config=ConfigDict(val_json_bytes="base64"))
 
 
 def _ending(series: _Series, *, is_rejected: bool) -> Iterator[AgentStreamEvent]:

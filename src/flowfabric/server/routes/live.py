@@ -49,7 +49,7 @@ async def follow_events(request: ApiRequest) -> Response:
 
 @_stream("executions/{execution_id}", "tail_events", {"families": FAMILIES})
 async def follow_execution(request: ApiRequest) -> Response:
-    """Stream a run's state, progress, notes, steps, events and frames until it ends."""
+    """Stream a run's state, progress, notes, steps, events, frames and approvals until it ends."""
     execution_id, families = request.path_id("execution_id"), families_of(request)
 
     def source_at(cursor: str | None) -> Source:

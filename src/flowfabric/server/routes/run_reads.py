@@ -115,7 +115,7 @@ async def read_run_logs(request: ApiRequest) -> Response:
     query={"after": AFTER},
 )
 async def follow_run(request: ApiRequest) -> Response:
-    """Stream a run's state, progress, notes and frames, and finally the run itself."""
+    """Stream a run's state, progress, notes, frames and approvals, and finally the run itself."""
     execution_id = request.path_id("execution_id")
 
     def source_at(cursor: str | None) -> Source:

@@ -137,7 +137,7 @@ class RehearsalEngine(LeasedEngine):
     async def execute_unfenced[R](self, command: Command[R]) -> R:
         return await self.execute(command)
 
-    async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
+    async def encode(self, data: bytes, encoding: str | None, **_options: bool) -> tuple[bytes, str | None]:
         return data, encoding  # A codec may write blobs.
 
     def persist[R](self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
