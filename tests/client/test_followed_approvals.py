@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, Field
 
 from flowfabric import Task
 from tests.support.polling import until
@@ -73,7 +73,7 @@ async def test_an_approval_is_reported_while_another_branch_keeps_the_run_active
 @also_served
 async def test_a_browser_gets_a_calls_arguments_and_their_edit_without_secrets(ff, sim):
     class Card(BaseModel):
-        pin: SecretStr
+        pin: str = Field(json_schema_extra={"format": "password"})
 
     def login(user: str, card: Card, cents: float): ...
 

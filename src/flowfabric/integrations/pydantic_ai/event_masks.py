@@ -60,7 +60,8 @@ class EventMasks:
     def _line(self, event: AgentStreamEvent) -> str:
         event_class: type = type(event)
         data = _adapter_of(event_class).dump_python(event, mode="json", fallback=str)
-        return json.dumps(self._masked(data) if self._all else data, separators=(",", ":")) + "\n"
+        shown = self._masked(data) if self._all else data
+        return json.dumps(shown, ensure_ascii=False, separators=(",", ":")) + "\n"
 
     def _masked(self, data: Any) -> Any:
         """Mask the arguments and the tools' results anywhere in an event, and leave its own fields alone."""
