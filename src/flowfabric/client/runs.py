@@ -295,7 +295,9 @@ class Run[T]:
         return result
 
     async def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:
-        """Cancel the run. A running handler is stopped when its worker next renews the lease.
+        """Cancel the run. A running step gets five seconds to finish, and the handler is then cancelled.
+
+        A running handler that takes ``task`` has not ended when this returns; use ``wait`` for that.
 
         Args:
             reason: the reason to record with the cancellation.

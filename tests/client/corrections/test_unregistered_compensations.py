@@ -82,7 +82,8 @@ async def test_a_replay_reports_a_new_compensation_after_a_call_of_the_old_input
     payments = Payments(ff, calls)
     run = await ff.submit("pay", 5_000)
     if "hang" in calls:
-        await payments.cancel(run)
+        await payments.is_hanging.wait()
+        await run.cancel()
     await sim.settle()
     await run.replay(input=200, keep_journal=True)
     await run.wait()

@@ -23,7 +23,8 @@ async def cancel(request: PageRequest) -> Dialog:
 
     async def act(reason: str) -> FlashMessage:
         outcome = await request.execute(CancelExecutionArgs(execution_id=run.execution_id, reason=reason))
-        return FlashMessage(f"{kind} is {'cancelled' if outcome.public_state in ENDED else 'rolling back'}.")
+        ending = "rolling back" if execution.compensations else "being stopped"
+        return FlashMessage(f"{kind} is {'cancelled' if outcome.public_state in ENDED else ending}.")
 
     if execution.is_ending and run.public_state not in ENDED:
         work = "running its clean-up functions" if execution.has_fixed_result else "being rolled back"

@@ -173,6 +173,7 @@ def _claimant(
         attempt_timeout_ms=timeout_ms or None,
         reports_stops=False,
         watches_timeouts=False,
+        takes_task=False,
         **fields,
     )
 

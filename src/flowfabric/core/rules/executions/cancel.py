@@ -14,19 +14,23 @@ from flowfabric.contracts.executions import (
     ExpireReason,
 )
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
-from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
+from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.filters import OVERLAP
 from flowfabric.core.policies import may_retry
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.complete import retry_policy_of, schedule_retry
 from flowfabric.core.rules.executions.read import find_execution
-from flowfabric.core.rules.rollback.compensations import finish_rollback, roll_back_first
+from flowfabric.core.rules.rollback.compensations import (
+    end_cancelled_attempt,
+    finish_rollback,
+    roll_back_first,
+)
 from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
 from flowfabric.core.rules.shared.lost_steps import keep_lost_steps
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.rounds import begin_pending_round
-from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
+from flowfabric.core.rules.shared.transitions import end_execution
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal, public_state
 lazy from flowfabric.core.work import Work
@@ -105,14 +109,7 @@ def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollba
         # The rollback has not undone any step yet. Discard the rollback, so that a replay may keep the
         # journal.
         execution.rollback = None
-    end_attempt(
-        work,
-        execution,
-        AttemptLifecycle.ENDED_CANCELLED,
-        "attempt_cancelled",
-        failure_reason=f"cancelled: {reason}",
-        failure_category="cancelled",
-    )
+    end_cancelled_attempt(work, execution)
     end_execution(work, execution, TerminalOutcome.CANCELLED, release_reason="cancelled")
 
 

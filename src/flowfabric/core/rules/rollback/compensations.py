@@ -168,10 +168,31 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
         execution.expect_cleanup(is_expected=True)
     execution.has_seen_cleanup = is_seen
     if is_done and not (needs_rerun or execution.compensations or has_compensating_children(work, execution)):
-        finish_rollback(work, execution)
+        _end_stopped(work, execution, execution.rollback)
     else:
         make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
+
+
+def _end_stopped(work: Work, execution: Execution, rollback: Rollback) -> None:
+    """End an execution that has nothing to roll back, with the history of one that has ended at once."""
+    is_cancelled = rollback.outcome is TerminalOutcome.CANCELLED
+    release_lease(work, execution, "cancelled" if is_cancelled else f"expired:{rollback.failure_reason}")
+    if is_cancelled:
+        end_cancelled_attempt(work, execution)
+    finish_rollback(work, execution)
+
+
+def end_cancelled_attempt(work: Work, execution: Execution) -> None:
+    """End the attempt of an execution that is cancelled without a rollback."""
+    end_attempt(
+        work,
+        execution,
+        AttemptLifecycle.ENDED_CANCELLED,
+        "attempt_cancelled",
+        failure_reason=f"cancelled: {execution.cancellation_reason}",
+        failure_category="cancelled",
+    )
 
 
 def make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
