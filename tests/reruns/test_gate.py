@@ -58,7 +58,9 @@ def event_of(text):
 
 
 def call_of(key, *, is_stopped=False):
-    return Call(key, SimpleNamespace(path="", is_stopped=is_stopped), is_journalled=True, is_optional=False)
+    return Call(
+        key, SimpleNamespace(path="", spared=(), is_stopped=is_stopped), is_journalled=True, is_optional=False
+    )
 
 
 class Scene:

@@ -17,7 +17,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
     WaitpointId,
 )
-from flowfabric.contracts.journal import CachedEntries, JournalEntry, Ordinal, RetriedTries
+from flowfabric.contracts.journal import CachedEntries, JournalEntry, Ordinal, RetriedTries, WaitingCalls
 from flowfabric.contracts.limits import (
     AWAITED_EXECUTIONS_MAX,
     BRANCH_WAITS_MAX,
@@ -178,6 +178,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """Whether the handler waits where a cancellation runs steps, as inside ``try`` with ``finally``."""
     has_seen_cleanup: bool = False
     """Whether it has made a call there while it unwound for this wait."""
+    waiting_calls: WaitingCalls = ()
+    """The digests of the steps that wait in such a place, and of their waits, for a rollback's claim."""
 
     @property
     def is_single_wait(self) -> bool:

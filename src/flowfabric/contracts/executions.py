@@ -35,7 +35,14 @@ from flowfabric.contracts.ids import (
     TimestampMs,
 )
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.contracts.journal import CachedEntries, FailedStep, JournalEntry, NewSleep, RetriedTries
+from flowfabric.contracts.journal import (
+    CachedEntries,
+    FailedStep,
+    JournalEntry,
+    NewSleep,
+    RetriedTries,
+    WaitingCalls,
+)
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.partitions import PartitionIndex
@@ -329,6 +336,8 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     expects_cleanup: bool | None = None
     """See ``SuspendBranchesArgs``. None leaves the stored flag unchanged."""
     has_seen_cleanup: bool = False
+    """See ``SuspendBranchesArgs``."""
+    waiting_calls: WaitingCalls = ()
     """See ``SuspendBranchesArgs``."""
 
     def validate(self) -> None:

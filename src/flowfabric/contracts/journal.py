@@ -26,6 +26,7 @@ from flowfabric.contracts.limits import (
     JOURNAL_BYTES_MAX,
     SIGNALS_PER_EXECUTION_MAX,
     U32_MAX,
+    WAITING_CALLS_MAX,
 )
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
@@ -209,6 +210,7 @@ class RetriedTry(Value):
 
 
 RetriedTries: TypeAlias = Annotated[tuple[RetriedTry, ...], Meta(max_length=FAILING_CALLS_MAX)]
+WaitingCalls: TypeAlias = Annotated[tuple[Amount, ...], Meta(max_length=WAITING_CALLS_MAX)]
 
 
 class NewSleep(Value):

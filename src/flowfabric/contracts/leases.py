@@ -374,6 +374,8 @@ class ClaimedWork(Value):
     """Whether the rollback first runs the steps of the handler's ``finally`` blocks and context managers."""
     has_seen_cleanup: bool = False
     """Whether a worker has seen a call in those blocks, so that the rollback has to reach them."""
+    waiting_calls: tuple[int, ...] = ()
+    """In a rollback, the steps with such blocks that were waiting; see ``SuspendBranchesArgs``."""
 
     @property
     def has_earlier_rules(self) -> bool:

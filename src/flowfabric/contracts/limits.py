@@ -85,6 +85,8 @@ FAILING_CALLS_MAX = 16
 CONFIRMED_ENTRIES_MAX = 64
 """The maximum number of journal entries that a worker asks the store to confirm when it releases a lease."""
 
+WAITING_CALLS_MAX = 20_000
+"""The maximum number of steps, and of waits inside them, that a run lists for its clean-up."""
 BRANCH_WAITS_MAX = 128
 """The maximum number of waits that a handler can have open at the same time.
 

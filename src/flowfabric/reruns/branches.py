@@ -54,7 +54,11 @@ class CancelScope:
         is_stopped: whether new calls in the scope are refused.
         tasks: the asyncio tasks to cancel when the scope is stopped, in order of creation.
         recording: the number of journal entries that are being written in the scope.
+        runs_cleanup: whether the stop spares clean-up code; see ``lifetimes.stopped_members``.
+        is_awaited: whether the scope's group is waiting for such code.
     """
+
+    runs_cleanup = is_awaited = False
 
     def __init__(self) -> None:
         self.is_stopped = False
@@ -80,17 +84,21 @@ class Member(CancelScope):
         is_given_up: once it is stopped, False if a sibling's failure is the cause, and otherwise True.
         race_size: the number of branches, if the group is a race without a recorded winner.
         race_failures: the errors of that race's branches so far, by index.
+        calls: the open calls in the member, if it ``runs_cleanup``.
+        on_return: a function to call with each of those that ends once the member is stopped.
     """
 
     has_won = has_lost = False
     is_given_up: bool | None = None
     race_size = 0
     race_failures: Mapping[int, BaseException] = frozendict()
+    on_return: Callable[[Any], None] | None = None
 
     def __init__(self, group: str, index: int) -> None:
         super().__init__()
         self.group = group
         self.label = f"{group}/{index}"
+        self.calls: dict[Any, None] = {}
 
 
 class Try(CancelScope):
@@ -149,6 +157,7 @@ class Branch:
             no ``task`` parameter.
         cancel_scopes: the group members and step tries that enclose the branch, outermost first.
         outlasted: the number of those, from the outside, whose stop does not reach the branch.
+        spared: the members among them whose stop does not reach it either, because it cleans up in them.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
         group: the task group that has started the branch's asyncio task, if any.
         is_shared: whether the branch was started for other runs too; see ``services``.
@@ -189,6 +198,7 @@ class Branch:
         "outlasted",
         "path",
         "run",
+        "spared",
         "start",
     )
 
@@ -205,6 +215,7 @@ class Branch:
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
         self.outlasted: int = 0 if begun_by is None else begun_by.outlasted
+        self.spared: tuple[CancelScope, ...] = () if begun_by is None else begun_by.spared
         self.start: tuple[FrameType, object] | None = None
         self.group: object = None
         self.exception: BaseException | None = None
@@ -236,7 +247,10 @@ class Branch:
     @property
     def is_stopped(self) -> bool:
         """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
-        return any(scope.is_stopped for scope in self.cancel_scopes[self.outlasted :])
+        for scope in self.cancel_scopes[self.outlasted :]:
+            if scope.is_stopped and scope not in self.spared:
+                return True
+        return False
 
     @property
     def has_lost(self) -> bool:
@@ -249,7 +263,7 @@ class Branch:
         for scope in self.cancel_scopes[self.outlasted :]:
             if is_stopped and isinstance(scope, Try):
                 scope.is_cut_short = True
-            is_stopped |= scope.is_stopped
+            is_stopped |= scope.is_stopped and scope not in self.spared
 
     def note_interrupted_call(self) -> None:
         """Mark the tries that lose one of their calls, because the lease admits no more.
@@ -490,13 +504,14 @@ def begin_member(
     coroutine: Coroutine[Any, Any, None],
     *,
     is_concurrent: bool = True,
+    spared: tuple[CancelScope, ...] = (),
 ) -> asyncio.Task[None]:
     """Start a member of a group, such as a race, as a new branch.
 
     The branch is considered busy immediately, even before its asyncio task first runs.
     """
     branch = Branch(parent.run, path, None, parent)
-    branch.is_member = True
+    branch.is_member, branch.spared = True, spared
     branch.cancel_scopes += (member,)
     wrapped = BranchCoroutine(coroutine, branch, is_concurrent=is_concurrent)
     task: asyncio.Task[None] = asyncio.create_task(wrapped, name=member.label)
@@ -539,8 +554,9 @@ def current_tries() -> tuple[Try, ...]:
 
 
 def current_lineage() -> tuple[str, ...]:
-    """Return the labels of the group members that enclose the current code."""
-    return tuple(member.label for member in current_members())
+    """Return the labels of the group members whose end cancels the children of the current code."""
+    spared = () if (branch := active_branch.get()) is None else branch.spared
+    return tuple(member.label for member in current_members() if member not in spared)
 
 
 @asynccontextmanager

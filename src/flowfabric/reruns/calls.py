@@ -77,6 +77,10 @@ class Origin(Protocol):
     path: str
 
     @property
+    def spared(self) -> tuple[object, ...]:
+        """The members of groups in which the branch is cleaning up."""
+
+    @property
     def is_stopped(self) -> bool:
         """Whether the branch may not start new calls, because its race or other group is already decided."""
 
@@ -167,7 +171,7 @@ class Call:
     def event(self, flags: int = 0) -> Event:
         """Return the event that represents the end of this call in the event order."""
         if self.is_cancelled:
-            flags |= Flag.CANCELLED
+            flags |= Flag.CANCELLED | (Flag.SPARED if self.branch.spared else 0)
         if self.is_cancel_requested:
             flags |= Flag.INTERRUPTED
         return Event(self.key, int(flags | (Flag.OPTIONAL if self.is_optional else 0)), self.value)

@@ -45,7 +45,7 @@ class Code(Enum):
     STEP_AFTER_END = "A step has succeeded after its run was cancelled or had expired, and is not recorded."
     SHIELDED_STEP_NOT_UNDONE = "A shielded step was interrupted, or its run stopped before its registration."
     CANCELLED_STEP_KEPT = "A run completes without undoing a cancelled step, as after a sibling's failure."
-    CLEANUP_SKIPPABLE = "Clean-up in a race, inside a step or after the run's end can be skipped."
+    CLEANUP_SKIPPABLE = "Clean-up inside a step in a race, or after the run's end, can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "Without strictness, a compensation runs after a task group that was cut short."
     COMPENSATION_UNCHECKED = "A new compensation follows a step that ran before the input was corrected."

@@ -481,16 +481,7 @@ async def test_a_loop_that_swallows_cancellations_ends(ff, sim, do, did, caught)
     assert ((await run.wait()).public_state, did) == ("cancelled", ["free", "refund"])
 
 
-async def in_race(task, block):
-    await task.race(block(), task.sleep(2))
-
-
-async def in_step(task, block):
-    await task.step("outer", block)
-
-
-@pytest.mark.parametrize("place", [in_race, in_step])
-async def test_a_block_in_a_race_or_a_step_gets_one_warning(ff, sim, do, place):
+async def test_a_block_in_a_step_that_waits_in_a_race_gets_one_warning(ff, sim, do):
     @ff.handler
     async def job(task: Task):
         async def block():
@@ -499,7 +490,7 @@ async def test_a_block_in_a_race_or_a_step_gets_one_warning(ff, sim, do, place):
             finally:
                 await do("free")
 
-        await place(task, block)
+        await task.race(task.step("outer", block), task.sleep(2))
 
     for _ in range(2):
         await (await ff.submit(job)).result()

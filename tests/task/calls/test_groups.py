@@ -121,9 +121,9 @@ async def test_a_loser_is_cancelled_and_begins_nothing_more(ff, calls):
     async def loser(task):
         try:
             await task.step("hang", asyncio.Event().wait)
-        finally:
+        except asyncio.CancelledError:
             calls.append("cancelled")
-            await task.step("more", calls.append, "more")
+        await task.step("more", calls.append, "more")
 
     @ff.handler
     async def handler(task: Task):

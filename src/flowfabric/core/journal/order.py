@@ -45,6 +45,8 @@ class Flag(IntFlag):
     The event came after a failure that will be retried, and may have depended on that failure. It
     is a hint until an attempt delivers it.
     """
+    SPARED = 32
+    """The call was ``CANCELLED`` in the clean-up code of a group's member, and so not by that group."""
 
 
 class Event(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):

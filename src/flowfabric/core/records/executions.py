@@ -682,6 +682,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether a worker has seen a clean-up call, and no step has ended since."""
     has_cleaned_up: bool = False
     """Whether a clean-up block has recorded work after a stop, so that no replay may keep the journal."""
+    waiting_calls: tuple[int, ...] = ()
+    """See ``SuspendBranchesArgs``. It is kept until a worker continues the handler."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -223,6 +223,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         note_progress(work, execution)
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
     execution.expect_cleanup(is_expected=args.expects_cleanup, is_seen=args.has_seen_cleanup)
+    execution.waiting_calls = execution.waiting_calls if execution.rollback else args.waiting_calls
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     execution.awaited_groups = args.child_groups

@@ -19,6 +19,7 @@ EXIT_METHODS: Final = ("__exit__", "__aexit__")
 
 _OWN: Final = ("asyncio.", "flowfabric.")
 _CALLERS_OF_BRANCHES: Final = ("flowfabric.worker.", "asyncio.events")
+_CALLERS_OF_STEPS: Final = ("Tries._call_function", "CallingThread.invoke.<locals>.call")
 _MATCHES: Final = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
 
 
@@ -62,6 +63,28 @@ def frames_outside_steps(task: asyncio.Task[Any]) -> Iterator[FrameType]:
             yield frame
         elif frame.f_code.co_name == "run_step":
             return
+
+
+def frames_by_step(caller: asyncio.Task[Any] | int) -> list[list[FrameType]]:
+    """Return the handler's frames in a blocked task or a thread, with a new list for each step's function.
+
+    The outermost come first.
+    """
+    if isinstance(caller, int):
+        innermost = sys._current_frames().get(caller)  # noqa: SLF001 - it is documented
+        stack = [] if innermost is None else [innermost]
+        while stack and stack[-1].f_back is not None:
+            stack.append(stack[-1].f_back)
+        stack.reverse()
+    else:
+        stack = frames_of(caller)
+    parts: list[list[FrameType]] = [[]]
+    for frame in stack:
+        if frame.f_code.co_qualname in _CALLERS_OF_STEPS:
+            parts.append([])
+        elif not (_is_own(frame) or frame.f_globals.get("__name__") in ("threading", "queue")):
+            parts[-1].append(frame)
+    return parts
 
 
 def _is_own(frame: FrameType) -> bool:

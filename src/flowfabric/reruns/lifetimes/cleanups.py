@@ -16,9 +16,11 @@ from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameTy
 from typing import Any, Final
 
 from flowfabric.reruns.awaits import GENERATOR_STEPS
-from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper
+from flowfabric.reruns.branches import Branch, BranchingRun, CoroutineWrapper
 from flowfabric.reruns.lifetimes.blocks import (
     EXIT_METHODS,
+    finally_lines,
+    frames_by_step,
     frames_of_task,
     frames_of_thread,
     frames_outside_steps,
@@ -119,6 +121,24 @@ def is_cleaning_up(run: BranchingRun) -> bool:
         for task in run.tasks()
         for frame in frames_of_task(task)
         if run.waiting[task] or frame.f_code.co_name not in EXIT_METHODS
+    )
+
+
+def has_block_ahead(frame: FrameType) -> bool:
+    """Return whether a thread's frame is in a block, or may enter one after a step that is still running."""
+    has_finally = bool(finally_lines(frame.f_code))
+    return has_finally or frame.f_code.co_name in ("__enter__", "__exit__") or _intercepts_interrupts(frame)
+
+
+def has_cleanup_in_steps(branch: Branch) -> bool:
+    """Return whether cancelling a waiting branch may run code of the steps around it."""
+    callers = {one.calling_thread or one.caller: one for one in branch.lineage()}
+    return any(
+        _intercepts_interrupts(frame) or is_in_block([frame])
+        for caller, outermost in callers.items()
+        if isinstance(caller, (int, asyncio.Task))
+        for part in frames_by_step(caller)[not outermost.is_in_step :]
+        for frame in part
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from flowfabric.reruns.branches import FRAMEWORK, UNORDERED, Branch, BranchCoroutine, active_branch
 from flowfabric.reruns.calls import ENGINE, current_call, next_tick
 from flowfabric.reruns.lifetimes.services import module_of, note_start
+from flowfabric.reruns.lifetimes.stopped_members import spared_now
 from flowfabric.reruns.lifetimes.survivors import warn_of_predecessor
 from flowfabric.reruns.loop.future_sets import RANK
 
@@ -178,6 +179,8 @@ def _as_branch(
             path = parent.path_below(_label(function, module, package))
             warn_of_predecessor(path, function)
     branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
+    if parent.cancel_scopes:
+        branch.spared = spared_now(parent)
     note_start(branch, named, caller_of_factory, passed)
     return BranchCoroutine(coroutine, branch, is_concurrent=True)
 

@@ -131,15 +131,20 @@ class Gate:
 
     @property
     def is_busy(self) -> bool:
+        """Whether the gate ``is_moving``, or a cancelled call is about to end."""
+        return self.is_moving or (
+            self.is_ordering and any(call.is_cancel_requested for call in self._arrivals.calls.values())
+        )
+
+    @property
+    def is_moving(self) -> bool:
         """Whether an event is ready or about to be ready, or a thread is about to call a ``Task`` method."""
         if not self.is_ordering:
             return False
         arrivals = self._arrivals
         if self._quiescence.is_scheduled or arrivals.ready or arrivals.parked or self._starting:
             return True
-        return (
-            any(call.is_cancel_requested for call in arrivals.calls.values()) or self.code.has_running_thread
-        )
+        return self.code.has_running_thread
 
     @property
     def open_calls(self) -> list[Call]:

@@ -34,6 +34,7 @@ from flowfabric.reruns.branches import (
     current_branch,
 )
 from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.lifetimes.stopped_members import may_clean_up
 from flowfabric.reruns.sync.contexts import Changes, ContextMirror, isolated_context
 from flowfabric.reruns.sync.crashed_threads import drop_connections
 from flowfabric.reruns.sync.django_pools import held_pools, wait_holding
@@ -71,7 +72,7 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
     """Run the current branch, which is a group member or a try of a step, in a new thread.
 
     Cancellation leaves the thread running. The handler waits for a member's thread, which stops at its next
-    ``Task`` call.
+    ``Task`` call. If a group has stopped the branch, this call waits for a thread that may clean up.
 
     Args:
         function: the function to call in the thread.
@@ -109,6 +110,11 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
     run.threads.add(branch)
     try:
         await ended
+    except asyncio.CancelledError:
+        if may_clean_up(branch):
+            ended = Join()
+            await ended
+        raise
     finally:
         if not branch.is_member:
             run.threads.discard(branch)

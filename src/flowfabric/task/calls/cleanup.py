@@ -40,7 +40,7 @@ def is_on_its_way(runtime: Runtime, handler: asyncio.Task[None]) -> bool:
     if cleanup is None:
         return False
     # The failure of a call that the stop has cancelled may be stored without its place in the order.
-    if last is not None and role_of(last) is not Role.FAILURE:
+    if (last is not None and role_of(last) is not Role.FAILURE) or cleanup.unreached:
         return True
     return runtime.claim.has_seen_cleanup and not (
         handler.done() or (cleanup.has_arrived and cleanup_place(runtime.run))

@@ -5,6 +5,8 @@
   in the stored order.
 - Once a group's outcome is decided, no member starts a new call. After a failure, running steps are given
   time to finish, except in a race with ``fail_fast``.
+- The exception is clean-up code, which is neither refused nor cancelled, and which the group waits for; see
+  ``lifetimes.stopped_members``. Journals before format 7 lack its calls, so there it is stopped too.
 - The winners of a race are recorded, so that no deployment or retry can change them.
 - The children of a failed group are cancelled only if the handler catches the failure and continues, because
   a retry would still need them.
@@ -13,11 +15,13 @@
 import asyncio
 import functools
 import inspect
+import logging
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from typing import Any, Final
 
+from flowfabric.contracts.journal import FORMAT_7
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import GROUP_STOP_SUFFIX, JournalKey, Role
@@ -27,6 +31,7 @@ from flowfabric.reruns.awaits import Join, frames_ended_by
 from flowfabric.reruns.branches import Member, begin_member, journal_name
 from flowfabric.reruns.calls import LAST, next_tick
 from flowfabric.reruns.interrupts import Interrupt
+from flowfabric.reruns.lifetimes.stopped_members import shielded_from_anyio, spared_now
 from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.declared_steps import MappedSteps
 from flowfabric.task.calls.steps import run_step
@@ -42,6 +47,8 @@ from flowfabric.task.runtime import Runtime
 from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util import arguments
 from flowfabric.util.blocks import transparent_context
+
+log = logging.getLogger("flowfabric.worker")
 
 Start = Callable[[], Awaitable[Any]]
 """A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""
@@ -184,6 +191,13 @@ class Group:
         self._round = self._journal.count(self.journal_key, Role.RETRY)
         self._starts = starts
         self._members = [Member(self._label, index) for index in range(len(starts))]
+        for member in self._members if self._journal.claim.journal_format >= FORMAT_7 else ():
+            member.runs_cleanup = True
+        self._spared = spared_now(self._branch) if self._branch.cancel_scopes else ()
+        self._stopped: list[Member] = []
+        """The members that were running when the outcome was decided, if they may clean up."""
+        self._cleanup_errors: dict[int, str] = {}
+        """The names of their calls that have failed in this run, by the ``id()`` of the exception."""
         self._concurrency = concurrency or len(starts)
         self._running: dict[int, asyncio.Task[None]] = {}
         self._results: dict[int, Any] = {}
@@ -320,24 +334,29 @@ class Group:
 
     def _start(self, index: int) -> None:
         member = self._members[index]
-        running = begin_member(self._branch, member, self.path_of(index), self._run_member(index))
+        path, coroutine = self.path_of(index), self._run_member(index)
+        running = begin_member(self._branch, member, path, coroutine, spared=self._spared)
         # With an eager task factory, the branch may already have finished.
         if not running.done():
             self._running[index] = running
-            member.is_stopped = self._is_decided
+            if self._is_decided:
+                self._refuse_calls(member)
 
     async def _run_member(self, index: int) -> None:
         counts = not self._members[index].has_lost
         try:
             try:
                 result = await self._starts[index]()
-            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the error is the member's outcome
+            except (Exception, asyncio.CancelledError) as error:
                 # If the handler is being suspended, its waits are cancelled. That is not a failure of the
                 # branch.
                 self._runtime.leased.lease.require_write()
                 self._runtime.run.note_abandoned(frames_ended_by(error))
                 if counts and not self._is_decided:
                     self._failures[index] = error
+                elif (name := self._cleanup_errors.get(id(error))) is not None:
+                    run_id = self._runtime.execution_id
+                    log.exception("the clean-up of a stopped branch of %s has failed in %s", run_id, name)
             else:
                 if counts and not self._is_decided:
                     self._results[index] = result
@@ -365,13 +384,35 @@ class Group:
         if not self._is_decided:
             self._is_decided = True
             for index in self._running:
-                self._members[index].is_stopped = True
+                self._refuse_calls(self._members[index])
+
+    def _refuse_calls(self, member: Member) -> None:
+        """Refuse a member's calls from now on, except those of its clean-up code."""
+        member.is_stopped = True
+        if member.runs_cleanup and not self._journal.is_unwinding:
+            member.is_awaited, member.on_return = True, self._note_return
+            self._stopped.append(member)
+            for call in member.calls:
+                call.spare_if_cleanup()
+
+    def _note_return(self, call: JournalCall) -> None:
+        if call.branch.spared and call.failure is not None and call.failure.recorded_at is None:
+            self._cleanup_errors[id(call.error)] = call.shown()
+        self._changed.wake()
+
+    def _is_cleaning_up(self, member: Member, *, in_step: bool) -> bool:
+        """Return whether a member has an open clean-up call inside its steps, or else outside them."""
+        gate = self._branch.gate
+        return any(
+            member in call.branch.spared and (call.branch.gate is not gate) == in_step
+            for call in member.calls
+        )
 
     async def _let_steps_finish(self) -> None:
         """Wait until the other branches' steps have finished, so that they can register compensations.
 
         The duration of this wait differs between runs, so its end is stored in the event order like the end
-        of a call.
+        of a call. It includes the clean-up that has begun inside a step, which a re-run does not see.
         """
         run = self._runtime.run
         has_grace = len(self._failures) > self._tolerated and not self._fails_fast
@@ -392,9 +433,11 @@ class Group:
                 call.log.gate.stop_looking(call)
             if call.listed is None or call.listed.flags & Flag.HINT:
                 for index in list(self._running):
-                    # This loop polls, because steps may also run in threads.
-                    while is_at_work(index):  # noqa: ASYNC110
-                        await asyncio.sleep(POLL_S)
+                    member = self._members[index]
+                    # This loop polls, because steps may also run in threads. Clean-up may wait for long.
+                    while (is_in_step := self._is_cleaning_up(member, in_step=True)) or is_at_work(index):
+                        self._changed = Join()
+                        await (self._changed if is_in_step else asyncio.sleep(POLL_S))
 
     async def _stop_the_rest(self) -> None:
         """Cancel the group's branches that are still running, and wait until they have ended."""
@@ -404,11 +447,62 @@ class Group:
         cause = is_given_up(self._branch, self._called_at) if is_needed else None
         for member in (self._members[index] for index in self._running):
             member.is_given_up = cause if member.is_given_up is None else member.is_given_up
-            member.stop()
+        if not (self._running or self._stopped):
+            return
+        cancellation = await self._let_members_clean_up() if self._stopped else None
+        for index in self._running:
+            self._members[index].is_awaited = False
+            self._members[index].stop()
         if self._running:
             await asyncio.wait(list(self._running.values()))
-            if self._journal.shielded is not None:  # A member's task does not wait for its thread's call.
-                await self._journal.shielded.until_outlasted(set(self._members))
+        if self._journal.shielded is not None:  # A member's task does not wait for its thread's call.
+            await self._journal.shielded.until_outlasted(set(self._members))
+        if cancellation is not None:
+            raise cancellation
+
+    async def _let_members_clean_up(self) -> asyncio.CancelledError | None:
+        """Cancel each stopped member once it is in no clean-up call, and wait for the clean-up of all.
+
+        Like a task group, this outlasts a cancellation of the caller, which it returns. It ends early only if
+        the whole handler is stopped.
+        """
+        gate, cancellation = self._branch.gate, None
+        assert gate is not None
+        uncancelled = stopped = self._stopped
+
+        def is_unwinding(member: Member) -> bool:
+            # `asyncio.gather` ends with its first cancelled task, and leaves the others behind.
+            return any(
+                member in call.branch.spared or (call.is_cancel_requested and not call.branch.calling_thread)
+                for call in member.calls
+                if call.branch.gate is gate
+            )
+
+        with shielded_from_anyio():
+            while not self._journal.is_unwinding:
+                members, uncancelled = uncancelled, []
+                for member in members:
+                    if self._is_cleaning_up(member, in_step=False):
+                        uncancelled.append(member)
+                    else:
+                        member.stop()
+                if not (self._running or any(map(is_unwinding, stopped))):
+                    break
+                self._changed = Join()
+                try:
+                    await self._changed
+                except asyncio.CancelledError as error:
+                    cancellation = error
+                # Between two calls of a block, a member is in neither.
+                while not self._journal.is_unwinding:
+                    try:
+                        await gate.until_quiescent()
+                        break
+                    except asyncio.CancelledError as error:
+                        cancellation = error
+        for member in stopped:
+            member.on_return = None  # It refers to this group, which would form a reference cycle.
+        return cancellation
 
     def give_up(self, call: JournalCall) -> None:
         """Close the waits and cancel the children of a cancelled ``map``.

@@ -390,7 +390,9 @@ async def _is_at_work(runtime: Runtime, *, at_locks: bool) -> bool:
     If so, sleep briefly before returning.
     """
     await runtime.run.settle()
-    is_busy = runtime.journal.root_log.gate.is_busy or runtime.run.has_busy_branches(at_locks=at_locks)
+    is_busy = any(gate.is_busy for gate in runtime.journal.logs) or runtime.run.has_busy_branches(
+        at_locks=at_locks
+    )
     if is_busy:
         await asyncio.sleep(POLL_S)
     return is_busy

@@ -19,6 +19,7 @@ lazy from flowfabric.task.calls.changed_arguments import captured_digest, note_c
 lazy from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
 lazy from flowfabric.task.calls.stopped_steps import as_cleanup
 lazy from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
+lazy from flowfabric.task.calls.waiting_steps import begin_in_rollback
 lazy from flowfabric.task.journal.journal import JournalCall, waits_label
 lazy from flowfabric.task.journal.step_values import return_type
 lazy from flowfabric.task.leases.lease import Phase
@@ -152,7 +153,11 @@ async def run_step(
             cleanup := await as_cleanup(runtime, call, journal_key, options, invoke, is_plain=not fields)
         ):
             return await cleanup(function)
-        await runtime.begin()
+        await (
+            runtime.begin()
+            if journal.cleanup is None
+            else begin_in_rollback(runtime, call, journal_key, function, options=options, invoke=invoke)
+        )
         runtime.matcher.before_running(journal_key, fingerprint)
         await journal.leased.confirm()
         tries = Tries(runtime, call, journal_key, options, invoke)

@@ -211,6 +211,10 @@ class Tries:
             log.exception("%s has failed after the run was cancelled or had expired", self.describe())
             raise
 
+    async def without_limits(self, function: functools.partial[Any], gate: Gate) -> None:
+        """Call the function once, without the step's timeout and deadline."""
+        await self._call_function(function, gate, self._invoke)
+
     async def _next_try(self, try_once: TryOnce, function: functools.partial[Any]) -> TryOnce:
         """Wait until the next try is due and has room, and return the function that makes it."""
         if self._next_at is not None:

@@ -3,21 +3,31 @@
 That re-run starts no new call, except for a *clean-up call*: one that is made in a ``finally`` block, in the
 exit of a context manager or while a cancellation is handled, or in a branch that such code has started. For
 its duration, the branch is in the cancel scope of the compensations.
+
+The re-run also calls the functions of the steps that were waiting inside such blocks, and blocks them at the
+same waits, even if those have ended since: the code after a wait may have effects.
 """
 
 import asyncio
 import sys
 from collections import Counter
+from collections.abc import Iterable
 from types import CodeType
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
+from flowfabric.contracts.journal import FORMAT_7
+from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.limits import WAITING_CALLS_MAX
+from flowfabric.core.journal.order import key_digest
 from flowfabric.core.journal.roles import JournalKey, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import Branch, BranchingRun, CancelScope, CoroutineWrapper
+from flowfabric.reruns.branches import Branch, BranchingRun, CancelScope, CoroutineWrapper, Try, step_path
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
-from flowfabric.task.journal.compensations import Compensations
+from flowfabric.reruns.lifetimes.cleanups import has_cleanup_in_steps
+from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.leases.lease import SWALLOWED_MAX
 
 type Site = tuple[tuple[CodeType, int], ...]
@@ -34,10 +44,26 @@ class Call(Protocol):
     task: asyncio.Task[Any]
     key: str
     is_optional: bool
+    is_step: bool
     error: BaseException | None
 
     def stop_looking(self) -> None:
         """Let the gate deliver other events, because this call is about to block."""
+
+
+def waiting_calls(calls: Iterable[Call], claim: ClaimedWork) -> tuple[int, ...]:
+    """Return the digests of those waiting calls whose steps may clean up, and of these steps.
+
+    A step that waits for its next try or a budget is left out, because a re-run blocks it anyway.
+    """
+    digests: dict[int, None] = {}
+    for call in calls if claim.journal_format >= FORMAT_7 and claim.rollback is None else ():
+        if has_cleanup_in_steps(call.branch):
+            # A wait comes before its steps, so that the limit leaves no step without its wait.
+            keys = [] if call.is_step else [call.key]
+            keys += (step_path(*one.journal_key) for one in call.branch.cancel_scopes if isinstance(one, Try))
+            digests |= dict.fromkeys(map(key_digest, keys))
+    return tuple(digests)[:WAITING_CALLS_MAX]
 
 
 class RollbackCleanup:
@@ -49,6 +75,7 @@ class RollbackCleanup:
         has_calls: whether any call has been admitted.
         has_arrived: whether the re-run has made a new call, so that a branch is at the end of its journal.
         abandoned: the asyncio tasks that are blocked for good, because they have swallowed every refusal.
+        unreached: the digests in the claim's ``waiting_calls`` that the re-run has yet to reach.
     """
 
     has_calls = has_arrived = False
@@ -61,6 +88,8 @@ class RollbackCleanup:
         self.open_calls: dict[Call, tuple[tuple[CancelScope, ...], int]] = {}
         self.errors: list[tuple[str, Exception]] = []
         self.abandoned: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self.unreached = set(compensations.waiting_calls)
+        self._gates: list[Gate] = []
         self._has_begun = False
         self._waiting: list[Join] = []
         self._begun_in_blocks: dict[Branch, Site] = {}
@@ -73,9 +102,24 @@ class RollbackCleanup:
     def begin(self) -> bool:
         """Admit clean-up calls from now on, and return whether any were blocked until now."""
         self._has_begun = True
+        for gate in self._gates:
+            gate.close()
         for waiting in self._waiting:
             waiting.wake()
         return bool(self._waiting)
+
+    def reenters(self, call: Call, journal_key: JournalKey) -> bool:
+        """Return whether a step without a result was waiting, so that its function is called to clean up.
+
+        A step that is itself clean-up runs to its end instead.
+        """
+        is_waiting = self._reach(step_path(*journal_key)) and not self._has_begun
+        return is_waiting and not call.branch.is_stopped and self._site_of(call.branch) is None
+
+    def add_gate(self, gate: Gate) -> None:
+        """Treat the gate of such a step like the handler's: no timeout fires in it until ``begin``."""
+        gate.timers.fires_timeouts = False
+        self._gates.append(gate)
 
     def is_begun_in_block(self, task: asyncio.Task[Any]) -> bool:
         """Return whether clean-up code has started an asyncio task."""
@@ -86,12 +130,16 @@ class RollbackCleanup:
         self._run.on_branch = None
 
     async def enter(self, call: Call) -> None:
-        """Admit a call that the handler has just made, if it is a clean-up call.
+        """Admit a call that the handler has just made, if it is a clean-up call. Block a step's last wait.
 
         Raises:
             LeaseLostInterrupt: the branch has swallowed too many cancellations.
         """
         branch = call.branch
+        if branch.is_in_step and self._reach(call.key):
+            await self.until_admitted(call)
+            if self._undoing not in branch.cancel_scopes:
+                await park(self._replay, Join())
         if not self._has_begun or self._undoing in branch.cancel_scopes or self._admit(call):
             return
         if self._replay.is_stopped and not call.is_optional:
@@ -118,6 +166,13 @@ class RollbackCleanup:
             call.branch.cancel_scopes, call.branch.outlasted = before
             if isinstance(call.error, Exception):
                 self.errors.append((unescape(journal_key[0]) if journal_key else call.key, call.error))
+
+    def _reach(self, key: str) -> bool:
+        """Return whether the run was suspended in the call with this key, which the re-run has just made."""
+        digest = key_digest(key)
+        is_listed = digest in self.unreached
+        self.unreached.discard(digest)
+        return is_listed
 
     async def _abandon(self, call: Call) -> None:
         """End a branch's asyncio task without resuming its code. A thread stays blocked instead."""
@@ -146,7 +201,8 @@ class RollbackCleanup:
 
     def _note_branch(self, branch: Branch) -> None:
         parent = branch.begun_by
-        if parent is not None and not branch.is_in_step and (site := self._site_of(parent)) is not None:
+        is_in_cleanup_step = branch.is_in_step and self._undoing in branch.cancel_scopes
+        if parent is not None and not is_in_cleanup_step and (site := self._site_of(parent)) is not None:
             self._begun_in_blocks[branch] = site
 
     def _site_of(self, branch: Branch) -> Site | None:

@@ -14,9 +14,9 @@ MAY_BE_SKIPPED: Final = (
     "the handler %r calls %r in a finally or except block, and that call can be skipped if the run "
     "is cancelled or expires"
 )
-IN_RACE_OR_STEP: Final = (
-    "the handler %r calls %r in a finally or except block inside a race or a step, and that call is skipped "
-    "if the branch loses, or if the run is cancelled while the step waits"
+IN_STEP_IN_RACE: Final = (
+    "the handler %r calls %r in a finally or except block inside a step, and that call is skipped if the "
+    "step loses its race while it waits"
 )
 SKIPS_CLAUSE: Final = (
     "the handler %r has an except CancelledError block at %s, which can be skipped if the run is cancelled "

@@ -58,6 +58,7 @@ class Compensations:
         passing_to: the last entry that was unreached when the first of those futures was woken for an entry.
         unstored_before_passing: a copy of ``unstored`` from that time.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
+        waiting_calls: the claim's field with this name.
         cleanup_failures: the names and errors of the calls that have failed in the handler's clean-up blocks.
     """
 
@@ -97,6 +98,7 @@ class Compensations:
         self.replay = Member("rollback", 0) if is_rollback else None
         self.passable: dict[Join, tuple[str, JournalEntry | None]] = {}
         self.undoing = CancelScope() if is_rollback else None
+        self.waiting_calls = claim.waiting_calls
 
     @property
     def unreached(self) -> set[JournalKey]:

@@ -40,6 +40,7 @@ from flowfabric.reruns.branches import (
     UNORDERED,
     Branch,
     BranchingRun,
+    CancelScope,
     Member,
     Try,
     active_branch,
@@ -49,6 +50,7 @@ from flowfabric.reruns.branches import (
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.lifetimes.blocks import is_unwinding
+from flowfabric.reruns.lifetimes.stopped_members import spared_now, spared_while_blocked
 from flowfabric.reruns.lifetimes.unwinding import note_interrupt
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.task.journal.checks import BackgroundWait, Ending, KeyRequest, Repetition
@@ -161,6 +163,12 @@ class Journal(Entries):
         """Whether the handler's version differs from the one that began the journal."""
         return (self.version or 1) != self.leased.lease.claim.version
 
+    @property
+    def is_unwinding(self) -> bool:
+        """Whether the whole handler is cancelled or interrupted, which has its own rules for clean-up."""
+        lease, replay = self.leased.lease, self.compensations.replaying()
+        return lease.cancellations > 0 or not lease.is_open or (replay is not None and replay.is_stopped)
+
     @cached_property
     def stopped_cleanup(self) -> StoppedCleanup:
         """The calls of the handler's clean-up blocks, once a wait or a stop unwinds it."""
@@ -198,6 +206,8 @@ class Journal(Entries):
             series="/".join([self._series, *(str(enclosing.index) for enclosing in tries)]),
             may_diverge=self.may_diverge,
         )
+        if tries and self.compensations.undoing not in (None, *branch.cancel_scopes):
+            self.logs[gate].is_frozen = True  # A rollback has called a waiting step again.
         return self.logs[gate]
 
     # Journal keys
@@ -383,13 +393,21 @@ class Journal(Entries):
         await self.save(log)
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()
-        if (shields := self.leased.lease.shields) and shields.deferred_stop and not shields.cover_caller:
-            call.stop_looking()
-            await shields.until_ended()
+        if self.leased.lease.shields or self.leased.lease.stop_reason:
+            await self._await_stop(call)
         self.require_unstopped(branch)
         self.leased.lease.require_call()
         if self.shielded is not None and not call.is_optional:
             self.shielded.go_on(branch, call.follows)
+
+    async def _await_stop(self, call: JournalCall) -> None:
+        """Block a call while a stop waits for shielded steps, and apply a stop that came during ``begin``."""
+        lease = self.leased.lease
+        if (shields := lease.shields) and shields.deferred_stop and not shields.cover_caller:
+            call.stop_looking()
+            await shields.until_ended()
+        if lease.stop_reason is not None:
+            await self.stopped_cleanup.require_own(call, call.branch)
 
     def require_no_slip(self) -> None:
         """Hold a strict handler back if it has dropped a coroutine, or lacks a step's change.
@@ -624,6 +642,7 @@ class JournalCall(Call):
         precedes_registration: whether this run has recorded the call, a shielded step or a note after one.
         is_step: whether the call is a step, or a ``map`` of steps.
         is_brief: whether it is a group's own call, which never waits.
+        is_spared: whether it has ended as a clean-up call of a group's member.
     """
 
     branch: Branch
@@ -639,9 +658,13 @@ class JournalCall(Call):
     """A step's function with its arguments, if the step has no result yet."""
     follows: Sequence[OpenStep] = ()
     shielded_at = 0
-    has_undo = precedes_registration = is_step = is_brief = False
+    has_undo = precedes_registration = is_step = is_brief = is_spared = False
     _stored_at: JournalKey | None = None
     _is_concurrent = False
+    _members: Sequence[Member] = ()
+    """The members in whose ``calls`` the call is."""
+    _spared_before: tuple[CancelScope, ...] | None = None
+    """The value of ``Branch.spared`` to restore, if the call has changed it."""
 
     def __init__(
         self, journal: Journal, journal_key: JournalKey | None, key: str, *, is_optional: bool
@@ -691,6 +714,8 @@ class JournalCall(Call):
             self.log = self._outer.log
             return self
         is_ordered = branch.is_calling
+        if branch.cancel_scopes:
+            self._enter_members()
         if (logs := journal.leased.lease.logs) and self._journal_key in journal.recorded:
             logs.discard_repeats(gate, may_diverge=journal.has_read_run_state)
         if self.is_journalled:
@@ -726,7 +751,7 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 await (self._deliver_in_group(log) if self.precedes_registration else log.gate.deliver(self))
         finally:
-            if self.error is not None or journal.cleanup is not None:
+            if self.error is not None or self._members or journal.cleanup is not None:
                 self._tell_scopes()
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
             if self.is_journalled:
@@ -749,14 +774,49 @@ class JournalCall(Call):
         if log is not None and is_gated and self.is_journalled and error is None:
             log.returned += 1
 
+    def _enter_members(self) -> None:
+        """Add the call to the groups' members around it, and admit it if it cleans up in a stopped one."""
+        branch, is_stopped = self.branch, False
+        self._members = [one for one in branch.cancel_scopes if type(one) is Member and one.runs_cleanup]
+        for member in self._members:
+            member.calls[self] = None
+            is_stopped |= member.is_stopped
+        if (is_stopped or branch.spared) and not self._journal.is_unwinding:
+            self._spare(spared_now(branch))
+
+    def spare_if_cleanup(self) -> None:
+        """Let this open call go on if it cleans up, although a group has just stopped its branch."""
+        self._spare(spared_while_blocked(self.branch, self.task))
+
+    def _spare(self, spared: tuple[CancelScope, ...]) -> None:
+        branch = self.branch
+        if self.is_journalled and branch.has_lost:
+            # The race has ended after its losers' clean-up, so a call that was not part of that is new.
+            event = self._journal.log_of(branch).gate.order.listed.get(self.key)
+            flags = Flag.CANCELLED if event is None else event.flags
+            if flags & Flag.HINT or (flags & Flag.CANCELLED and not flags & Flag.SPARED):
+                spared = ()
+        if spared != branch.spared:
+            self._spared_before = branch.spared if self._spared_before is None else self._spared_before
+            branch.spared = spared
+
     def _tell_scopes(self) -> None:
-        """Tell the scopes around an ending call if a stop has cancelled it, or if it was clean-up."""
+        """Tell the scopes around a call that it ends, and whether a stop has cancelled it."""
         journal = self._journal
         if isinstance(self.error, asyncio.CancelledError) and not self.is_cancel_requested:
             self.branch.note_cancelled_call()
             journal.compensations.note_cancelled_call(self.branch)
+        if isinstance(self.error, asyncio.CancelledError) and journal.leased.lease.stop_reason is not None:
+            journal.stopped_cleanup.note_cancelled_call(self.branch)
         if journal.cleanup is not None:
             journal.cleanup.leave(self, self._journal_key)
+        for member in self._members:
+            del member.calls[self]
+            if member.on_return is not None:
+                member.on_return(self)
+        self.is_spared = self.branch.spared != ()
+        if self._spared_before is not None:
+            self.branch.spared = self._spared_before
 
     def stop_looking(self) -> None:
         """Let the gate deliver other events, because this call is about to block."""
@@ -784,6 +844,8 @@ class JournalCall(Call):
             shielded.go_on(self.branch, self.follows)
         if self.shielded_at and self._journal_key is not None:
             shielded.end_step(self._journal_key, self.branch, self.shielded_at, error)
+            if self.is_spared and error is None:
+                shielded.withheld.pop(self._journal_key, None)
 
     def _move_position(self) -> None:
         """Tell a rollback, shielded steps, inherited compensations and a debugger where the caller is."""

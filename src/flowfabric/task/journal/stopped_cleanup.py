@@ -20,15 +20,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.journal import FORMAT_7
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.policies import may_retry
 from flowfabric.handlers import Handler
 from flowfabric.handlers.error_conditions import TIMEOUT
-from flowfabric.reruns.branches import Branch, Member, current_tries
+from flowfabric.reruns.branches import Branch, Member, Try, current_tries
 from flowfabric.reruns.calls import Call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import frames_of_caller, is_in_block, is_unwinding, own_frames
-from flowfabric.task.journal.cleanup_warnings import IN_RACE_OR_STEP, MAY_BE_SKIPPED, warn_of_cleanup
+from flowfabric.task.journal.cleanup_warnings import IN_STEP_IN_RACE, MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.leases.engine import LEASE_LOST, LeasedEngine
 from flowfabric.task.leases.lease import CLEANUP_POLL_S, Phase, Stop
 
@@ -66,13 +67,21 @@ class StoppedCleanup:
             if is_suspended or (lease.is_refused and not (survives_stop or branch.is_in_step)):
                 problem = MAY_BE_SKIPPED
         elif is_suspended or lease.phase is Phase.HANDING_OVER:
-            lease.has_cleanup_calls |= not branch.is_in_step
+            is_new = lease.claim.journal_format >= FORMAT_7
+            lease.has_cleanup_calls |= not branch.is_in_step or (is_suspended and is_new)
             lease.has_seen_cleanup |= is_suspended and self._must_be_reached(branch, is_minor=is_minor)
-            is_in_race = any(isinstance(scope, Member) and scope.race_size for scope in branch.cancel_scopes)
-            if is_suspended and (branch.is_in_step or is_in_race):
-                problem = IN_RACE_OR_STEP
+            is_in_race = False
+            for scope in branch.cancel_scopes if is_suspended else ():
+                is_in_race |= isinstance(scope, Member) and scope.race_size > 0
+                if is_in_race and isinstance(scope, Try):
+                    problem = IN_STEP_IN_RACE
         if problem is not None and branch.framework is None:  # Users cannot move a framework's call.
             warn_of_cleanup(problem, self._handler, name)
+
+    def note_cancelled_call(self, branch: Branch) -> None:
+        """Leave the blocks to the rollback if the stop has cancelled a call in one of them."""
+        if not branch.is_in_step and (branch.spared or is_in_block(frames_of_caller(branch.calling_thread))):
+            self._leave_to_rollback()
 
     def _must_be_reached(self, branch: Branch, *, is_minor: bool) -> bool:
         """Return whether a rollback is held back if it misses a clean-up call of this branch.

@@ -49,6 +49,7 @@ from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
 from flowfabric.reruns.lifetimes.cleanups import cleanup_place, is_cleaning_up
+from flowfabric.task.journal.cleanup import waiting_calls
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.journal import Journal, JournalCall, waits_label
 from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures, warn_of_kept_slot
@@ -152,6 +153,15 @@ class Wait:
     def needs_store(self) -> bool:
         """Whether only the store can determine when the wait is over."""
         return bool(self.signals or self.headroom or self.execution_id) or self.group is not None
+
+    @property
+    def is_in_stopped_step(self) -> bool:
+        """Whether this is clean-up inside a step that a group has stopped, which no re-run would call."""
+        branch = self.call.branch
+        return bool(branch.spared) and any(
+            one.begun_by is not None and one.gate is not one.begun_by.gate and one.begun_by.is_stopped
+            for one in branch.lineage()
+        )
 
     def mark_pending(self) -> None:
         """Record that the wait is not over yet, so that other events can be delivered first."""
@@ -383,7 +393,7 @@ class Waits:
             or lease.observer
         ):
             return False
-        if is_cleaning_up(self._run):
+        if is_cleaning_up(self._run) or any(wait.call.branch.spared for wait in self._waits):
             return True
         if not cleanup_place(self._run):
             return False
@@ -436,7 +446,10 @@ class Waits:
             if is_whole
             else None
         )
-        return {"is_cached": is_cached, "cached_entries": entries, "retried_tries": tries}
+        fields = {"is_cached": is_cached, "cached_entries": entries, "retried_tries": tries}
+        if in_steps := [wait.call for wait in self._waits if wait.call.branch.is_in_step]:
+            return fields | {"waiting_calls": waiting_calls(in_steps, self._journal.claim)}
+        return fields
 
     async def _sleep_here(self, waits: list[Wait], stay: Stay) -> float:
         """Keep the lease and the slot of an idle handler for a short sleep; see ``_look``."""
@@ -476,7 +489,10 @@ class Waits:
         if any(wait.over.done() for wait, _ in ended):
             # The other waits may not have been asked about, so they must not be marked as pending.
             return self._end(ended)
-        may_lend = stay is None and not (ended or self._is_gate_busy())
+        # A cancelled step ends only after its clean-up, so it does not keep the slot while that waits.
+        is_unwinding = any(wait.is_in_stopped_step for wait in waits)
+        is_busy = any(gate.is_moving if is_unwinding else gate.is_busy for gate in self._journal.logs)
+        may_lend = stay is None and not (ended or is_busy)
         if may_lend and self._run.lend_at_locks():
             await self._record_timers()
         elif may_lend and any(wait.execution_id or wait.group is not None for wait in waits):
@@ -604,15 +620,13 @@ class Waits:
             await asyncio.gather(*(gate_log.record_deadline(timer, now) for gate_log, timer in new))
         return [timer.due_at for _, timer in timers if timer.due_at is not None]
 
-    def _is_gate_busy(self) -> bool:
-        return any(gate.is_busy for gate in self._journal.logs)
-
     def _patience_s(self) -> float:
         """Return how much longer the handler must stay on its worker for a busy step or branch."""
         run = self._run
         now = run.loop.time()
-        must_stay = any(wait.must_stay and wait.must_stay() for wait in self._waits)
-        if must_stay or self._is_gate_busy() or run.has_busy_steps() or run.awaiting_others:
+        must_stay = any(one.is_in_stopped_step or (one.must_stay and one.must_stay()) for one in self._waits)
+        is_gate_busy = any(gate.is_busy for gate in self._journal.logs)
+        if must_stay or is_gate_busy or run.has_busy_steps() or run.awaiting_others:
             self._patient_since = now
             return math.inf
         # If the handler has compensations, also wait for the threads of cancelled steps. A rollback must not

@@ -47,6 +47,7 @@ class LateRelease:
             return
         is_seen = self._lease.has_seen_cleanup
         command = replace(self._command, expects_cleanup=expects_cleanup, has_seen_cleanup=is_seen)
+        command = command if expects_cleanup else replace(command, waiting_calls=())
         outcome: Any = await self._leased.report(command)
         if isinstance(outcome, BranchesAnswered):
             # A wait has ended meanwhile, and only a re-run can return from it.
@@ -59,5 +60,6 @@ class LateRelease:
                     source=LEASE_HOLDER,
                     expects_cleanup=expects_cleanup,
                     has_seen_cleanup=is_seen,
+                    waiting_calls=command.waiting_calls,
                 )
             )

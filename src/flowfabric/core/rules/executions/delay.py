@@ -94,6 +94,7 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
     yield_lease(work, execution, WORKER_DELAY, delay_blocker(work, until, BlockingReason.WAITING_FOR_DELAY))
     if args.expects_cleanup is not None:
         execution.expect_cleanup(is_expected=args.expects_cleanup, is_seen=args.has_seen_cleanup)
+    execution.waiting_calls = execution.waiting_calls if execution.rollback else args.waiting_calls
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     outcome = ExecutionDelayed(

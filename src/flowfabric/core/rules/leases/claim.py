@@ -436,6 +436,8 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     execution.continuation = Continuation.NONE
     execution.grant = execution.hold_back = None
     execution.lacks_headroom, execution.wake_place = False, 0
+    if execution.rollback is None:
+        execution.waiting_calls = ()
     clear_wake_conditions(execution)
     if attempt.timeout_ms is not None and execution.rollback is None:
         execution.attempt = replace(attempt, timeout_at=min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX))
@@ -515,6 +517,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         has_compensations=execution.compensations > 0 or execution.expects_cleanup,
         runs_cleanup=execution.rollback is not None and runs_cleanup(execution),
         has_seen_cleanup=execution.has_seen_cleanup,
+        waiting_calls=execution.waiting_calls,
         rollback=None if is_stopping(execution) else rollback_info(execution),
         rollback_cause=execution.rollback and rollback_cause(execution, execution.rollback),
         replay_count=execution.replay_count,

@@ -708,7 +708,7 @@ def forget_journal(execution: Execution) -> None:
     execution.earlier_ends = execution.undone_count = 0
     execution.has_shielded = execution.has_cleaned_up = False
     execution.expect_cleanup(is_expected=False)
-    execution.lost_steps = execution.left_step_names = ()
+    execution.lost_steps = execution.left_step_names = execution.waiting_calls = ()
     execution.rollback = execution.first_drift = None
     execution.published_waitpoint_ids = execution.background_failures = ()
 
