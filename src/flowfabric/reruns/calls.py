@@ -164,6 +164,10 @@ class Call:
         """Return whether the run will be held back when this new call begins."""
         return False
 
+    def has_returned_before(self) -> bool:
+        """Return whether the call is known to have returned in an earlier run, although it has no event."""
+        return False
+
     def pass_over(self) -> bool:
         """Ask a rollback, which has blocked this new call, to go on. Return whether it does."""
         return False

@@ -233,7 +233,8 @@ class Gate:
     async def deliver(self, call: Call) -> None:
         """Block a finished call until its event is the next in the order.
 
-        If the caller is cancelled meanwhile, the ``CancelledError`` becomes the call's error.
+        If the caller is cancelled meanwhile, the ``CancelledError`` becomes the call's error, unless the call
+        returned in an earlier run.
         """
         self._arrivals.looking.discard(call)
         if not self.is_ordering:
@@ -252,7 +253,8 @@ class Gate:
                 await call.delivery
             except asyncio.CancelledError as error:
                 flags = call.listed.flags if call.listed and self.is_ordering else 0
-                if call.is_delivered or flags & _CANCELLED_TASK != Flag.INTERRUPTED:
+                is_cancelled = call.is_delivered or flags & _CANCELLED_TASK != Flag.INTERRUPTED
+                if is_cancelled and not call.has_returned_before():
                     call.error = error
                 self.wake()
 

@@ -33,6 +33,7 @@ from flowfabric.core.journal.roles import (
     escape,
     is_digest,
     shortened,
+    split,
     unescape,
 )
 from flowfabric.reruns.awaits import Join
@@ -828,6 +829,17 @@ class JournalCall(Call):
         if self.new is None or self.log is None or self.listed or self._is_concurrent:
             return False
         return self._journal.checks.is_misfit(*self.new, self.log.gate)
+
+    def has_returned_before(self) -> bool:
+        """Return whether this is a rollback's re-run, and the branch has a stored registration ahead.
+
+        The stored order lacks the calls that returned while the handler was failing.
+        """
+        journal = self._journal
+        if not (journal.repeats_failures and self.listed is None and self._journal_key in journal.recorded):
+            return False
+        ahead = (journal.recorded.get(key) for key in journal.compensations.unreached)
+        return any(one and split(one.full_name or one.name)[0] == self.branch.path for one in ahead)
 
     async def _deliver_in_group(self, log: GateLog) -> None:
         """Keep a group that has ended from cancelling the branch, so that it reaches its registration."""
