@@ -44,17 +44,17 @@ async def test_debug_ends_as_the_run_did(number):
     assert await DebuggedTrial(program).play() == [], str(program)
 
 
-@pytest.mark.parametrize("number", range(24))
-async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cancelled_ones(number):
-    program = generate(4, number)
+@pytest.mark.parametrize(("seed", "number"), [*((4, n) for n in range(24)), (624658, 308)])
+async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cancelled_ones(seed, number):
+    program = generate(seed, number)
     assert await SagaTrial(program).play() == [], str(program)
 
 
 @pytest.mark.parametrize(
     ("seed", "number"), [*((5, n) for n in range(24)), (210831, 581), (210831, 613), (774004, 21)]
 )
-async def test_a_cancellation_runs_the_finally_block_once(seed, number):
-    trial = CleanupTrial(generate(seed, number))
+async def test_a_cancellation_runs_each_finally_block_once(seed, number):
+    trial = CleanupTrial(generate(seed, number), place=None if seed == 5 else "alone")
     assert await trial.play() == [], str(trial)
 
 
