@@ -20,6 +20,8 @@ from flowfabric.reruns.awaits import GENERATOR_STEPS
 from flowfabric.reruns.branches import Branch, BranchingRun, CoroutineWrapper
 from flowfabric.reruns.lifetimes.blocks import (
     EXIT_METHODS,
+    finally_lines,
+    frames_by_step,
     frames_of_caller,
     frames_of_task,
     frames_of_thread,
@@ -126,6 +128,24 @@ def is_cleaning_up(run: BranchingRun) -> bool:
     )
 
 
+def has_block_ahead(frame: FrameType) -> bool:
+    """Return whether a thread's frame is in a block, or may enter one after a step that is still running."""
+    has_finally = bool(finally_lines(frame.f_code))
+    return has_finally or frame.f_code.co_name in ("__enter__", "__exit__") or _intercepts_interrupts(frame)
+
+
+def has_cleanup_in_steps(branch: Branch) -> bool:
+    """Return whether cancelling a waiting branch may run code of the steps around it."""
+    callers = {one.calling_thread or one.caller: one for one in branch.lineage()}
+    return any(
+        _intercepts_interrupts(frame) or is_in_block([frame])
+        for caller, outermost in callers.items()
+        if isinstance(caller, (int, asyncio.Task))
+        for part in frames_by_step(caller)[not outermost.is_in_step :]
+        for frame in part
+    )
+
+
 def is_in_cleanup_step(run: BranchingRun) -> bool:
     """Return whether a step is running while the handler is in a clean-up block."""
     # The exit of AnyIO's task group only waits for its tasks.
@@ -141,7 +161,7 @@ def is_in_cleanup_step(run: BranchingRun) -> bool:
 def is_cleanup_call(branch: Branch) -> bool:
     """Return whether a branch makes its current call in a clean-up block, or while it unwinds."""
     thread = branch.calling_thread
-    if is_unwinding(sys.exception() or branch.exception):
+    if branch.spared or is_unwinding(sys.exception() or branch.exception):
         return True
     if branch.is_in_step:
         return is_in_block(frames_of_caller(thread))
@@ -150,21 +170,9 @@ def is_cleanup_call(branch: Branch) -> bool:
 
 def has_thread_in_block(run: BranchingRun) -> bool:
     """Return whether a thread of the handler, apart from its steps, is before or in a clean-up block."""
-    for thread in {run.caller, *(branch.caller for branch in run.threads if not branch.is_in_step)}:
-        for frame in reversed(list(frames_of_thread(thread))) if isinstance(thread, int) else ():
-            if frame.f_globals.get("__name__") in ("threading", "queue"):
-                continue
-            if _is_in_call(frame):
-                break
-            if _intercepts_interrupts(frame) or is_in_block([frame]):
-                return True
-    return False
-
-
-def _is_in_call(frame: FrameType | None) -> bool:
-    while frame is not None and frame.f_code.co_qualname != "CallingThread.call":
-        frame = frame.f_back
-    return frame is not None
+    callers = {run.caller, *(branch.caller for branch in run.threads if not branch.is_in_step)}
+    threads = (caller for caller in callers if isinstance(caller, int))
+    return any(has_block_ahead(frame) for thread in threads for frame in frames_by_step(thread)[0])
 
 
 def _thread_frames(run: BranchingRun) -> Iterator[FrameType]:
