@@ -6,14 +6,15 @@ from typing import Annotated
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field, Secret, SecretBytes, SecretStr
 from pydantic_ai import Agent, DeferredToolResults
 from pydantic_ai.capabilities import HandleDeferredToolCalls, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelRateLimitError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from flowfabric import Task, errors
+from flowfabric import FlowFabric, Task, errors
+from flowfabric.codec import Encrypt
 from flowfabric.integrations.pydantic_ai import (
     FlowFabricDurability,
     fail_external_event,
@@ -22,6 +23,7 @@ from flowfabric.integrations.pydantic_ai import (
 )
 from tests.integrations.agents.scripted import scripted
 from tests.support.simulations import START, on
+from tests.worker.stage import working
 
 pytestmark = pytest.mark.library
 
@@ -160,6 +162,130 @@ async def test_an_edit_that_omits_a_nested_field_is_asked_about_again_with_the_d
     await run.approve("pay", by="ada")
     await run.result()
     assert paid == [Payout(to={"ann": 9})]
+
+
+ASTERISKS = "**********"
+
+
+def approving(tool, arguments):
+    async def model(messages, info):
+        return ModelResponse([TextPart("done") if messages[1:] else ToolCallPart(tool.__name__, arguments)])
+
+    agent = Agent(FunctionModel(model), name="clerk", capabilities=[FlowFabricDurability()])
+    agent.tool_plain(requires_approval=True)(tool)
+    return agent
+
+
+@pytest.mark.parametrize(
+    ("kind", "edit", "expected"),
+    [
+        (SecretStr, "2", "2"),
+        (SecretStr, ASTERISKS, "1"),
+        (SecretStr, "", ""),
+        (SecretBytes, "2", b"2"),
+        (Secret[int], 2, 2),
+    ],
+)
+async def test_an_edited_secret_is_approved_at_once(ff, sim, kind, edit, expected):
+    used = []
+
+    async def login(user: str, pin: kind, key: SecretStr) -> None:
+        used.append((user, pin.get_secret_value(), key.get_secret_value()))
+
+    run = await submit(
+        ff, approving(login, {"user": "a", "pin": "1", "key": "k"}), approval={"editable": True}
+    )
+    await sim.settle()
+    await run.approve("login", by="ada", arguments={"user": "b", "pin": edit, "key": ASTERISKS})
+    await sim.settle()
+    assert used == [("b", expected, "k")]
+
+
+class Keys(BaseModel):
+    keys: list[SecretStr] = Field(alias="apiKeys")
+
+
+async def test_an_edited_secret_inside_a_model_is_approved_at_once(ff, sim):
+    used = []
+
+    async def save(keys: Keys) -> None:
+        used.extend(key.get_secret_value() for key in keys.keys)
+
+    run = await submit(ff, approving(save, {"apiKeys": ["a", "b"]}), approval={"editable": True})
+    await sim.settle()
+    await run.approve("save", by="ada", arguments={"apiKeys": [ASTERISKS, "c"]})
+    await sim.settle()
+    assert used == ["a", "c"]
+
+
+@pytest.mark.parametrize(("journal_format", "edit"), [(7, "NEW"), (6, "new")], ids=["changed", "old run"])
+async def test_an_edited_secret_that_is_asked_about_again_stays_hidden(
+    ff, sim, monkeypatch, journal_format, edit
+):
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
+    used = []
+
+    async def login(pin: Annotated[SecretStr, AfterValidator(lambda pin: SecretStr(plain(pin).lower()))]):
+        used.append(plain(pin))
+
+    plain = SecretStr.get_secret_value
+    run = await submit(ff, approving(login, {"pin": "old"}), approval={"editable": True})
+    await sim.settle()
+    await run.approve("login", by="ada", arguments={"pin": edit})
+    await sim.settle()
+    assert ([one.arguments async for one in ff.approvals()], used) == ([{"pin": ASTERISKS}], [])
+    await run.approve("login", by="ada")
+    await run.result()
+    assert used == ["new"]
+
+
+async def upload(pin: Annotated[str, Field(json_schema_extra={"format": "password"})], body: str) -> None:
+    assert pin != "***"
+
+
+@pytest.mark.parametrize("size", [5_000, 250_000])
+async def test_a_long_call_shows_neither_a_password_nor_its_digest(ff, sim, size):
+    @ff.handler(version=1)
+    async def work(task: Task, pin: str):
+        return (await run_agent(task, approving(upload, {"pin": pin, "body": "x" * size}), "go")).output
+
+    runs = [await ff.submit(work, pin) for pin in ("hunter2", "another pin")]
+    await sim.settle()
+    first, second = [one.question async for one in ff.approvals()]
+    assert first == second
+    for run in runs:
+        await run.approve("upload", by="ada")
+        frames = b"".join([frame.payload async for frame in run.stream()])
+        assert (json.loads(frames), await run.result()) == ({"pin": "***", "body": "x" * size}, "done")
+
+
+async def test_a_long_call_of_an_old_run_keeps_its_question_and_gets_masked_frames(ff, sim, monkeypatch):
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 6)
+    run = await submit(ff, approving(upload, {"pin": "hunter2", "body": "x" * 5_000}))
+    await sim.settle()
+    [question] = [one.question async for one in ff.approvals()]
+    assert question.startswith('Call upload with {"pin":"hunter2","body":"xxx')
+    assert question.endswith(
+        "All 5,027 characters are in the run's output, "
+        "as tool_arguments frames with the correlation id 61279116ed575b578d011f68be3ca080."
+    )
+    await run.approve("upload", by="ada")
+    assert json.loads(b"".join([frame.payload async for frame in run.stream()]))["pin"] == "***"
+
+
+@pytest.mark.realtime
+async def test_a_codec_hides_the_frames_of_a_long_call(tmp_path):
+    url, body = f"sqlite:///{tmp_path}/ff.db", "confidential " * 3_000
+    async with FlowFabric(url, codec=Encrypt({"a": bytes(range(32))})) as ff, working(ff):
+        run = await submit(ff, approving(upload, {"pin": "hunter2", "body": body}))
+        async for update in run.follow():
+            if update.name == "approval":
+                await run.approve("upload", by="ada")
+        assert json.loads(b"".join([frame.payload async for frame in run.stream()]))["body"] == body
+    async with FlowFabric(url) as other:
+        stored = b"".join([frame.payload async for frame in other.run(run.execution_id).stream()])
+    assert stored
+    assert b"confidential" not in stored
 
 
 @pytest.mark.parametrize("body", ["wörd\n" * 20_000, [{"row": row} for row in range(5_000)]], ids=type)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from pydantic import ValidationError
+from pydantic import TypeAdapter, ValidationError
 from pydantic_ai import (
     DeferredToolRequests,
     DeferredToolResults,
@@ -20,10 +20,12 @@ from pydantic_ai.messages import ToolCallPart
 from pydantic_core import to_jsonable_python
 
 from flowfabric.codec import encode_value
+from flowfabric.contracts.journal import FORMAT_7
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.core.password_fields import hide_members, password_names
 from flowfabric.core.question_texts import question_text
 from flowfabric.integrations.pydantic_ai.context import current_context
-from flowfabric.integrations.pydantic_ai.streaming import emit_text
+from flowfabric.task import Task
 from flowfabric.task.base import runtime_of, step_options_of
 from flowfabric.task.calls.approvals import ApprovalWait
 from flowfabric.task.calls.call_questions import CallQuestion
@@ -36,6 +38,7 @@ async def wait_for_approvals(requests: DeferredToolRequests, ctx: RunContext[Any
     """Request approval for all the tool calls of a model response together, and wait for every decision."""
     context, calls = current_context(), requests.approvals
     has_old_journal = Integration(context.task).has_old_journal
+    is_before_7 = runtime_of(context.task).claim.journal_format < FORMAT_7
 
     async def decide(call: ToolCallPart) -> bool | ToolApproved | ToolDenied:
         name, validated = call.tool_name, requests.validated_args[call.tool_call_id]
@@ -45,7 +48,8 @@ async def wait_for_approvals(requests: DeferredToolRequests, ctx: RunContext[Any
             options, whole = dict(context.approval), _json(validated)
             editable = options.pop("editable", False)
             if "question" not in options:
-                options |= {"question": await _question(name, whole), "describes_call": True}
+                question = await _question(name, whole, schema, is_before_7=is_before_7)
+                options |= {"question": question, "describes_call": True}
             # An old journal's question must stay the same, or it would be asked again.
             shown = _json(_unwrapped(validated, parameter)) if editable and not has_old_journal else whole
             asked = CallQuestion(shown.encode(), schema, lambda data, _: json.loads(data), editable=editable)
@@ -71,8 +75,12 @@ async def wait_for_approvals(requests: DeferredToolRequests, ctx: RunContext[Any
             # original spelling of a key that the edit has removed. Only validation can tell.
             changed = None
             for candidate in (_with_edit(sent, current, approved, keeps_unshown=True), override):
-                effective = await _validated(ctx, replace(call, args=candidate))
-                if effective is not None and _is_same(_unwrapped(effective, parameter), approved):
+                effective, values = await _validated(ctx, replace(call, args=candidate))
+                # An older run has asked again about an edited secret, and that answer must count.
+                values = _unwrapped({} if is_before_7 else values, parameter)
+                if effective is not None and _is_same(
+                    _with_secrets(_unwrapped(effective, parameter), values, approved), approved
+                ):
                     return ToolApproved(override_args=candidate)
                 changed = changed if effective is None else (candidate, effective)
             if changed is None:
@@ -126,6 +134,19 @@ def _with_edit(sent: Any, shown: Any, edit: Any, *, keeps_unshown: bool) -> Any:
     return edit
 
 
+def _with_secrets(shown: Any, values: Any, edit: Any) -> Any:
+    """Return ``shown``, the JSON form of ``values``, with the secrets that ``edit`` has changed in clear."""
+    if hasattr(values, "get_secret_value") and not _is_same(shown, edit):
+        secret = values.get_secret_value()
+        return secret.decode(errors="replace") if isinstance(secret, bytes) else _jsonable(secret)
+    if all(isinstance(one, dict) for one in (shown, values, edit)):
+        return {key: _with_secrets(one, values.get(key), edit.get(key)) for key, one in shown.items()}
+    parts = (shown, values, edit)
+    if all(isinstance(one, (list, tuple)) and len(one) == len(shown) for one in parts):
+        return list(map(_with_secrets, *parts, strict=True))
+    return shown
+
+
 def _is_same(one: Any, other: Any) -> bool:
     """Return whether two JSON values are equal. Unlike in Python, a boolean never equals a number."""
     if isinstance(one, dict) and isinstance(other, dict):
@@ -135,25 +156,39 @@ def _is_same(one: Any, other: Any) -> bool:
     return bool(one == other) and isinstance(one, bool) == isinstance(other, bool)
 
 
-async def _validated(ctx: RunContext[Any], call: ToolCallPart) -> Any:
-    """Return the JSON form of the arguments that the tool would get, or None if they are invalid."""
+async def _validated(ctx: RunContext[Any], call: ToolCallPart) -> tuple[Any, Any]:
+    """Return the arguments that the tool would get: as JSON, or None if invalid, and with their secrets."""
     assert ctx.tool_manager is not None
     try:
         checked = await ctx.tool_manager.validate_tool_call(call, approved=True, wrap_validation_errors=False)
     except ValidationError, ModelRetry, ToolFailed:
-        return None
-    arguments = to_jsonable_python(checked.validated_args, serialize_unknown=True, bytes_mode="base64")
-    return json.loads(_json(arguments))
+        return None, {}
+    arguments = checked.validated_args
+    return _jsonable(arguments), TypeAdapter(Any).dump_python(arguments, by_alias=True, warnings=False)
 
 
-async def _question(tool: str, whole: str) -> str:
+def _jsonable(value: Any) -> Any:
+    """Return a value as Pydantic AI shows validated arguments, which is with asterisks for secret types."""
+    return json.loads(_json(to_jsonable_python(value, serialize_unknown=True, bytes_mode="base64")))
+
+
+async def _question(tool: str, whole: str, schema: dict[str, Any], *, is_before_7: bool) -> str:
     """Return the text of the approval request for a tool call.
 
     If the arguments are too long, the text shows a shortened version, and the full arguments are emitted as
-    stream frames.
+    stream frames. Both have asterisks for password fields, since even a digest would confirm a guess.
     """
     if len(question := f"Call {tool} with {whole}?") <= TEXT_CHARS_MAX:
         return question
+
+    secrets = password_names(json.dumps(schema, default=str))
+    if not is_before_7:  # An older run's question must stay the same, or it would be asked again.
+        whole = hide_members(whole, secrets)
+
+    # The step's name and arguments identify it in the journals of older runs, whose text is not yet masked.
+    async def emit_text(task: Task, frame_type: str, text: str, correlation_id: str) -> None:
+        async with Integration(task).text_frames(frame_type, correlation_id, is_value=True) as frames:
+            await frames.write(hide_members(text, secrets))
 
     # Include a digest of the full arguments, so that calls that differ only in the omitted part get different
     # questions.
