@@ -15,7 +15,7 @@ from importlib import import_module
 
 import msgspec
 
-from bench import fleet, peers, provider_limits, scale, strict_provider, tenant_turns
+from bench import fleet, peers, provider_limits, scale, stops, strict_provider, tenant_turns
 from bench.report import Benchmark, report
 from bench.rig import StoreSetup
 from bench.rounds import add_options
@@ -28,6 +28,7 @@ NAMES = (
     "core",
     "throughput",
     "latency",
+    "stops",
     "steps",
     "loops",
     "flows",
@@ -76,6 +77,11 @@ def _benchmarks(arguments: argparse.Namespace) -> Iterator[Benchmark]:
         elif name in SHARING:
             measure = partial(SHARING[name].measure, rounds=arguments.rounds, jobs=arguments.count)
             yield from ((name, partial(measure, store)) for store in _stores_of(name, arguments))
+        elif name == "stops":
+            measure = partial(
+                stops.measure, rounds=arguments.rounds, samples=arguments.count, baseline=arguments.baseline
+            )
+            yield from ((name, partial(measure, store)) for store in _stores_of(name, arguments))
         else:
             yield name, partial(_measure_alone, name, arguments)
         if name == "tokens":
@@ -104,7 +110,9 @@ def _stores_of(name: str, arguments: argparse.Namespace) -> list[StoreSetup]:
         return []
     if arguments.valkey:
         return [StoreSetup("valkey", appendfsync=arguments.valkey)]
-    usual = ("postgres", "valkey") if name in (*SHARING, "tokens") else scale.COMPARISONS[name].stores
+    usual = (
+        ("postgres", "valkey") if name in (*SHARING, "stops", "tokens") else scale.COMPARISONS[name].stores
+    )
     return [StoreSetup(kind) for kind in (["postgres"] if arguments.postgres else usual)]
 
 
@@ -164,7 +172,7 @@ def _parse() -> argparse.Namespace:
     for name in arguments.names:
         if name not in (*NAMES, *VALKEY_NAMES, *scale.COMPARISONS, *fleet.SCENES, *SHARING):
             parser.error(f"unknown name {name!r}")
-        if name in (*scale.COMPARISONS, *SHARING) and not _stores_of(name, arguments):
+        if name in (*scale.COMPARISONS, *SHARING, "stops") and not _stores_of(name, arguments):
             parser.error(f"{name} cannot run on this store")
         if name in fleet.SCENES and not fleets:
             parser.error(f"{name} starts its own PostgreSQL server")

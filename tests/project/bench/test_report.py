@@ -27,6 +27,8 @@ def test_all_benchmarks_run_and_the_problems_come_last(problem, monkeypatch, cap
         monkeypatch.setattr(module, "measure", measure)
     for name, module in command.SHARING.items():
         monkeypatch.setattr(module, "measure", partial(measure, name))
+    monkeypatch.setattr(command.stops, "measure", partial(measure, "stops"))
+    monkeypatch.setattr("bench.tokens.measure_paced", partial(measure, "tokens"))
     monkeypatch.setattr(command, "_measure_alone", measure)
     monkeypatch.setattr("sys.argv", ["bench", "--peers", "--json", str(tmp_path / "figures")])
     assert command.main() == bool(problem)

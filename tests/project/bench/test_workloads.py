@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from bench import peers, provider_limits, scale, strict_provider, tenant_turns
+from bench import peers, provider_limits, scale, stops, strict_provider, tenant_turns
 from bench.rig import StoreSetup, open_rig
 from bench.scene import descendants
 from bench.tokens import measure_paced
@@ -45,6 +45,11 @@ def test_a_workload_does_its_work_and_leaves_no_process(name, monkeypatch, tmp_p
 def test_the_workload_of_paced_tokens_does_its_work() -> None:
     figures = measure_paced(StoreSetup("valkey"), tokens=10, rounds=1)
     assert [figure.value > 0 for figure in figures] == [True] * 4
+
+
+def test_the_workload_of_stops_does_its_work() -> None:
+    [ratio] = stops.measure(StoreSetup("valkey"), rounds=1, samples=1)
+    assert ratio.value > 0
 
 
 def test_the_workloads_of_tenants_do_their_work() -> None:

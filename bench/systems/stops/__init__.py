@@ -1,0 +1,1 @@
+"""A step that streams until a cancellation or a signal stops it."""
