@@ -370,3 +370,21 @@ async def test_a_run_that_is_not_cancelled_is_never_checked(ff, sim):
     sim._activity.on_worker_command = lambda command, _: commands.append(type(command))
     await (await ff.submit(job)).result()
     assert RenewLeaseArgs not in commands
+
+
+async def test_a_run_that_is_held_back_inside_a_block_cleans_up_when_it_is_cancelled(ff, sim):
+    @ff.handler
+    async def job(task: Task):
+        await task.step("hold", int)
+        try:
+            if not did:
+                did.append("held back")
+                runtime_of(task).leased.hold_back("its code does not fit")
+            await task.sleep(60)
+        finally:
+            await task.step("free", did.append, "free")
+
+    run = await ff.submit(job)
+    await sim.settle()
+    await run.cancel()
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["held back", "free"])

@@ -75,6 +75,7 @@ def _key_for(
         fingerprint=digest_of,
         arguments=values,
         repetition=Repetition.HARMLESS,
+        is_report=True,
     )
 
 

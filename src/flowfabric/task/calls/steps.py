@@ -195,27 +195,17 @@ async def run_step(
             raise
         if register is not None:
             await register(call, journal_key, journal.value_of(entry, returns))
-        call.precedes_registration = options.shield and not is_compensation
-        if journal.leased.lease.phase is Phase.HANDING_OVER or journal.leased.lease.pending_stop:
-            _admit_registration(runtime, call)
+        call.precedes_registration = not is_compensation and bool(
+            options.shield or journal.leased.lease.pending_stop
+        )
+        if journal.leased.lease.phase is Phase.HANDING_OVER:
+            journal.compensations.after_finished_step.add(call.branch.path)
         if returns is Any and role is Role.STEP and type(value) not in _SCALARS:
             decoded = journal.value_of(entry, returns)
             warn_of_lost_type(journal.shown(journal_key), function.func, value, decoded)
             return decoded
         del value  # It may be large, and the caller gets a decoded copy.
         return journal.value_of(entry, returns)
-
-
-def _admit_registration(runtime: Runtime, call: JournalCall) -> None:
-    """Let a handler that is about to be stopped register the compensation of the step just recorded."""
-    lease = runtime.leased.lease
-    if lease.phase is Phase.HANDING_OVER:
-        runtime.journal.compensations.after_finished_step.add(call.branch.path)
-    elif lease.pending_stop is not None and call.is_step and not call.branch.is_in_step:
-        lease.pending_stop.note_recorded_step()
-        if not call.shielded_at:
-            call.shield(has_undo=False)  # The notes before the registration pass as after a shielded step.
-        call.precedes_registration = True
 
 
 def require_recordable(runtime: Runtime, journal_key: JournalKey, returns: Any) -> None:

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from flowfabric import errors
 from flowfabric.contracts.ids import plain_text
@@ -70,6 +70,8 @@ from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 lazy from flowfabric.task.journal.deployment import Deployment
+
+_UNWINDING: Final = (Phase.SUSPENDED, Phase.HELD_BACK)
 
 
 class Journal(Entries):
@@ -221,6 +223,7 @@ class Journal(Entries):
         fingerprint: Callable[[str, Any], int] | None = None,
         arguments: Any = None,
         repetition: Repetition = Repetition.HARMFUL,
+        is_report: bool = False,
         survives_stop: bool = False,
     ) -> JournalKey:
         """Allocate the journal key for the next use of a name in the calling branch.
@@ -234,6 +237,7 @@ class Journal(Entries):
                 says what the call does. It is needed only after a failure.
             arguments: the arguments to hash, or a step's function with its arguments.
             repetition: what it means if a retry makes the call once more.
+            is_report: whether the call is a note or a tag, which a rollback need not reach.
             survives_stop: whether the call takes effect even in a handler that has been stopped.
 
         Raises:
@@ -253,9 +257,9 @@ class Journal(Entries):
                 field="once",
             )
         lease = self.leased.lease
-        if self.returned_failures is not None or lease.phase is Phase.SUSPENDED or lease.stop_reason:
+        if self.returned_failures is not None or lease.phase in _UNWINDING or lease.stop_reason:
             self._note_handled_error(
-                name, sys.exception() or branch.exception, repetition, survives_stop=survives_stop
+                name, sys.exception() or branch.exception, is_report=is_report, survives_stop=survives_stop
             )
         is_in_order = branch.is_calling
         if alike and not is_in_order:
@@ -286,15 +290,14 @@ class Journal(Entries):
         return journal_key
 
     def _note_handled_error(
-        self, name: str, handled: BaseException | None, repetition: Repetition, *, survives_stop: bool
+        self, name: str, handled: BaseException | None, *, is_report: bool, survives_stop: bool
     ) -> None:
         """Take note of the exception that the caller of a call is handling, such as a cancellation."""
         if self.returned_failures is not None:
             self.returned_failures.note_call(handled)
         if is_unwinding(handled):
-            is_minor = survives_stop or repetition is Repetition.HARMLESS
             self.stopped_cleanup.note_call(
-                name, self.branch(), survives_stop=survives_stop, is_minor=is_minor
+                name, self.branch(), survives_stop=survives_stop, is_minor=survives_stop or is_report
             )
 
     def first_key(self, path: str, name: str) -> JournalKey:
@@ -406,7 +409,9 @@ class Journal(Entries):
     async def _await_stop(self, call: JournalCall) -> None:
         """Block a call while a stop waits for running steps, and apply a stop that came during ``begin``."""
         lease = self.leased.lease
-        if (pending := lease.pending_stop) and not pending.admits(call.branch, is_report=call.is_addable):
+        # A note that was made before the stop may lie between a step and its registration.
+        is_report = (call.is_addable and call.branch.is_in_step) or (call.is_report and not call.follows_stop)
+        if (pending := lease.pending_stop) and not (is_report or pending.admits(call.branch)):
             call.stop_looking()
             await pending.block()
         if lease.stop_reason is not None:
@@ -644,6 +649,7 @@ class JournalCall(Call):
         has_undo: whether it is a step that registers its own compensation.
         precedes_registration: whether this run has recorded the call, a shielded step or a note after one.
         is_step: whether the call is a step, or a ``map`` of steps.
+        follows_stop: whether it was made while, or after, a stop waited for running steps.
         is_brief: whether it is a group's own call, which never waits.
         is_spared: whether it has ended as a clean-up call of a group's member.
     """
@@ -677,7 +683,7 @@ class JournalCall(Call):
         )
         self._journal = journal
         self._journal_key = journal_key
-        self.may_spend = not is_optional
+        self.may_spend, self.follows_stop = not is_optional, journal.leased.lease.pending_stop is not None
         self.position = journal.compensations.position
         journal.compensations.is_past_opening |= not is_optional
         if journal.shielded is not None:
@@ -865,7 +871,13 @@ class JournalCall(Call):
 
     def _move_position(self) -> None:
         """Tell a rollback, shielded steps, inherited compensations and a debugger where the caller is."""
-        journal = self._journal
+        journal, pending = self._journal, self._journal.leased.lease.pending_stop
+        if pending is not None and self.is_step and self.error is None and not self.branch.is_in_step:
+            pending.note_returned_step()
+            if not self.shielded_at:
+                self.shield(
+                    has_undo=False
+                )  # The notes before its registration pass as after a shielded step.
         if journal.shielded is not None:
             self._tell_shielded(journal.shielded, self.error)
         if journal.leased.lease.observer is not None:

@@ -23,6 +23,8 @@ from flowfabric.task.leases.shields import CHECK_S
 
 REGISTRATION_S: Final = 1.0
 """How long the handler may work outside calls after a step is recorded, to reach that step's registration."""
+THREAD_S: Final = 0.02
+"""The same for a thread when the stop arrives, since a step may just have returned to it."""
 
 
 class PendingStop:
@@ -32,20 +34,19 @@ class PendingStop:
         reason: the reason with which the handler will be stopped.
     """
 
-    _registers_until = 0.0
-
     def __init__(self, lease: Lease, run: BranchingRun, reason: Stop) -> None:
         self.reason, self._lease, self._run, self._since = reason, lease, run, time.monotonic()
+        self._registers_until = self._since + (THREAD_S if run.running_threads else 0)
         self._changed = asyncio.Event()
         self._blocked: list[Join] = []
         self._task = run.loop.create_task(self._stop(), name="flowfabric stop", context=Context())
 
-    def admits(self, branch: Branch, *, is_report: bool) -> bool:
-        """Return whether a branch's new call may begin. After the stop, the lease decides."""
+    def admits(self, branch: Branch) -> bool:
+        """Return whether a branch's new call, other than a report, may begin."""
         lease = self._lease
-        if lease.stop_reason is not None or (lease.shields and lease.shields.cover_caller):
-            return True
-        return (is_report and branch.is_in_step) or is_cleanup_call(branch)
+        if lease.stop_reason is not None:
+            return True  # The lease decides from now on.
+        return bool(lease.shields and lease.shields.cover_caller) or is_cleanup_call(branch)
 
     async def block(self) -> NoReturn:
         """Wait for the handler's cancellation, and raise ``CancelledError``."""
@@ -63,8 +64,8 @@ class PendingStop:
                 self._run.waiting.subtract(caller)
         raise asyncio.CancelledError
 
-    def note_recorded_step(self) -> None:
-        """Give the handler time to register the compensation of a step that has just been recorded."""
+    def note_returned_step(self) -> None:
+        """Give the handler time to register the compensation of a step that has just returned."""
         self._registers_until = time.monotonic() + REGISTRATION_S
 
     def wake(self) -> None:
@@ -96,7 +97,11 @@ class PendingStop:
         # The rollback would repeat a clean-up step, and skip one inside a step.
         if now < lease.cleanup_until and (lease.inner_cleanups or is_in_cleanup_step(run)):
             return True
-        is_at_work = run.has_busy_steps(members=False)
+        # A recorded step is idle until its gate lets it return.
+        runtime = None if run.runtime is None else run.runtime()
+        gate = None if runtime is None else runtime.root.gate
+        is_returning = gate is not None and gate.is_moving and not gate.code.has_running_thread
+        is_at_work = is_returning or run.has_busy_steps(members=False)
         has_time = now < self._since + grace.GRACE_S
         if now < self._registers_until:
             # A thread counts as waiting until its call's task has been handed back.
