@@ -7,6 +7,7 @@ from tests.campaigns.reruns.cleanups import CleanupTrial
 from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.sagas import SagaTrial
+from tests.campaigns.reruns.stops import StopTrial
 from tests.campaigns.reruns.trial import Trial
 from tests.campaigns.runner import make_parser, play_cases
 from tests.support.caches import CACHE_MODES
@@ -24,7 +25,13 @@ if __name__ == "__main__":
     parser.add_argument("--debug", action="store_true", help="also debug each run once it has ended")
     parser.add_argument("--sagas", action="store_true", help="give all steps undo=; roll back or complete")
     parser.add_argument("--cleanups", action="store_true", help="cancel each run inside try with finally")
+    parser.add_argument("--stops", action="store_true", help="cancel each run in a plain step or a stream")
     options = parser.parse_args()
-    chosen = {DebuggedTrial: options.debug, SagaTrial: options.sagas, CleanupTrial: options.cleanups}
+    chosen = {
+        DebuggedTrial: options.debug,
+        SagaTrial: options.sagas,
+        CleanupTrial: options.cleanups,
+        StopTrial: options.stops,
+    }
     kind = next((one for one, is_chosen in chosen.items() if is_chosen), Trial)
     sys.exit(play_cases(options, partial(make_trial, kind, options.cache)))

@@ -8,6 +8,7 @@ from tests.campaigns.reruns.cleanups import CleanupTrial
 from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.sagas import SagaTrial
+from tests.campaigns.reruns.stops import StopTrial
 from tests.campaigns.reruns.trial import Trial
 from tests.support.caches import CACHE_MODES
 from tests.support.simulations import dealt
@@ -55,6 +56,13 @@ async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cance
 )
 async def test_a_cancellation_runs_each_finally_block_once(seed, number):
     trial = CleanupTrial(generate(seed, number), place=None if seed == 5 else "alone")
+    assert await trial.play() == [], str(trial)
+
+
+@pytest.mark.parametrize("number", range(24))
+async def test_a_cancellation_interrupts_a_stream_and_undoes_a_plain_step(monkeypatch, number):
+    monkeypatch.setattr("flowfabric.task.leases.grace.GRACE_S", 5)
+    trial = StopTrial(generate(6, number))
     assert await trial.play() == [], str(trial)
 
 

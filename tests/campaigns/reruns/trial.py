@@ -259,11 +259,14 @@ class Trial:
         ff.handler(plain if program.is_plain else handler, name="handler", **options)
         return ff
 
+    def new_run(self, task):
+        return HandlerRun(self, task)
+
     @contextmanager
     def running(self, task):
         """The globals of one run of the program."""
         self.runs += 1
-        run = HandlerRun(self, task)
+        run = self.new_run(task)
         used = ("watched", "own", "build_on", "keep", "hours", "mapped")
         names = {**LIBRARIES, "task": task, **{name: getattr(run, name) for name in used}}
         names["step"], names["work"] = (
