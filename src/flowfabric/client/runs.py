@@ -755,7 +755,7 @@ class Run[T]:
         return None if document is None else msgspec.json.decode(document, type=dict[str, Any])
 
     def follow(self, after: str | None = None) -> Updates:
-        """Follow the run's state, progress, notes, frames and approvals with ``async for``.
+        """Follow state, progress, notes, frames and approvals: ``async for update in run.follow()``.
 
         Iteration stops when the run has ended. Every frame is delivered once. For state, progress and notes,
         intermediate values may be skipped, but the latest value is always delivered. An approval is reported

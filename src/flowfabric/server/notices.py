@@ -135,8 +135,8 @@ class RemoteWorkers:
     async def wait(self, namespace: str, instance_id: str, wait_ms: int) -> str:
         """Wait up to ``wait_ms``, and return ``turn`` if the worker should claim, or else an empty text.
 
-        ``stop`` says that it should also check its leases. The first poll returns that at once, because
-        anything may have happened before it.
+        ``stop`` says that it should also check its leases. The first poll returns ``turn`` at once, because
+        work may have arrived before it.
         """
         key, is_new = (namespace, instance_id), (namespace, instance_id) not in self._kept
         if is_new:
@@ -152,7 +152,7 @@ class RemoteWorkers:
         self._kept[key] = _RemoteWorker(turns, stops, expiry)
         if not (is_new or await turns.wait(wait_ms)):
             return ""
-        has_stops, stops.wakes = is_new or stops.wakes, 0
+        has_stops, stops.wakes = stops.wakes, 0
         return "stop" if has_stops else "turn"
 
     def close(self) -> None:

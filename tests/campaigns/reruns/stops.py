@@ -37,7 +37,7 @@ class StopTrial(SagaTrial):
 
 class StoppedRun(HandlerRun):
     def role_of(self, at):
-        """Return what a step does. Only the handler's own branches can register, and clean-up is not undone."""
+        """Return what a step does. Only the handler's branches register, and not in clean-up blocks."""
         if is_inside_step() or at.endswith("finally.") or not current_branch().is_calling:
             return None
         return random.Random(f"{self.trial.program.seed} {at}").choice(["stream", "booking", "noted booking"])

@@ -185,7 +185,7 @@ class Run[T](Twin[AsyncRun[T]]):
         return Run(self._portal, self._portal.call_journalled(fork))
 
     def follow(self, after: str | None = None) -> Updates:
-        """Follow the run's state, progress, notes, frames and approvals: ``for update in run.follow()``.
+        """Follow state, progress, notes, frames and approvals: ``for update in run.follow()``.
 
         See ``flowfabric.Run.follow``.
         """

@@ -104,10 +104,7 @@ async def write_once(
                 shielded.pass_note(call.branch, expected)
             return
         if shielded is None or not expected:
-            is_stopped = runtime.leased.lease.is_interrupted
-            if is_stopped and journal.stopped_cleanup.skips_report(call.branch):
-                return
-            if not (is_stopped and await journal.stopped_cleanup.is_live(call.branch)):
+            if not (runtime.leased.lease.stop_reason and await journal.stopped_cleanup.is_live(call.branch)):
                 await runtime.begin()
         elif await _begin_before_registration(runtime, call):
             shielded.pass_note(call.branch, expected)

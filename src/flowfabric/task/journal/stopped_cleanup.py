@@ -26,7 +26,7 @@ from flowfabric.handlers.error_conditions import TIMEOUT
 from flowfabric.reruns.branches import Branch, BranchingRun, Member, Try, current_tries
 from flowfabric.reruns.calls import Call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.lifetimes.blocks import frames_of_caller, is_in_block, is_unwinding
+from flowfabric.reruns.lifetimes.blocks import finally_lines, frames_of_caller, is_in_block, is_unwinding
 from flowfabric.reruns.lifetimes.cleanups import is_cleanup_call
 from flowfabric.task.journal.cleanup_warnings import IN_STEP_IN_RACE, MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.leases.engine import LeasedEngine
@@ -85,8 +85,17 @@ class StoppedCleanup:
             self._leased.lease.leave_to_rollback()
 
     def _must_be_reached(self, branch: Branch, *, is_minor: bool) -> bool:
-        """Return whether a rollback is held back if it misses a clean-up call. A minor one is like a note."""
-        return not (is_minor or branch.is_in_step or branch.framework is not None or branch.has_lost)
+        """Return whether a rollback is held back if it misses a clean-up call of this branch.
+
+        A minor call, such as a note, counts only if its refusal skips more of its block, which may be steps.
+        """
+        if branch.is_in_step or branch.framework is not None or branch.has_lost:
+            return False
+        return not is_minor or any(
+            line > frame.f_lineno
+            for frame in frames_of_caller(branch.calling_thread)
+            for line in finally_lines(frame.f_code)
+        )
 
     async def place_of_step(self, branch: Branch, *, may_precede_rollback: bool) -> Place:
         """Return where a stopped handler's new step runs. ``UNDER_LEASE`` leaves it to ``require_own``."""
@@ -115,14 +124,6 @@ class StoppedCleanup:
             and lease.phase is Phase.HELD
             and not lease.has_left_calls
         )
-
-    def skips_report(self, branch: Branch) -> bool:
-        """Return whether to leave out a report in a block that a wait unwinds, to see if steps follow it."""
-        lease = self._leased.lease
-        is_observed = lease.phase is Phase.SUSPENDED and not (
-            lease.claim.has_earlier_rules or lease.is_rehearsal
-        )
-        return is_observed and is_unwinding(sys.exception() or branch.exception)
 
     @contextmanager
     def deferring_stop(self, branch: Branch) -> Generator[None]:
