@@ -81,8 +81,7 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
     frames = frames_of(task)[-2:]
     functions = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
     if (joined := _joined(frames, functions)) is not None:
-        is_idle_join = all(future.done() or _is_own_future(future, is_own) for future in joined)
-        return State.IDLE if is_idle_join else State.WORK
+        return State.IDLE if _needs_only_own(joined, is_own) else State.WORK
     if any(map(_is_anyio_lock, frames)):
         return State.LOCK
     match functions:
@@ -99,7 +98,11 @@ def _joined(frames: list[FrameType], functions: list[tuple[str, str]]) -> Iterab
     joined: Iterable[Any] | None = None
     match functions:
         case [*_, ("asyncio.tasks", "_wait")]:
-            joined = frames[-1].f_locals.get("fs")
+            names = frames[-1].f_locals
+            is_over = names["return_when"] == asyncio.FIRST_COMPLETED and any(
+                one.done() for one in names["fs"]
+            )
+            joined = () if is_over else names["fs"]
         case [("asyncio.tasks", "_wait_for_one"), ("asyncio.queues", "get")]:
             joined = getattr(frames[-1].f_locals.get("self"), AWAITED, None)
         case [*_, ("asyncio.taskgroups" | "anyio._backends._asyncio", "__aexit__" | "_aexit")]:
@@ -189,9 +192,13 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
         return True
     if (awaited := getattr(future, "_fut_waiter", None)) is not None:
         return not awaited.done() and is_own(awaited)
-    # A `gather` or `shield` without pending futures resolves in the next loop iteration.
-    pending = [child for child in inner_futures(future) if not child.done()]
-    return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
+    return _needs_only_own(inner_futures(future), is_own)
+
+
+def _needs_only_own(futures: Iterable[Any], is_own: Callable[[Any], bool]) -> bool:
+    # A wait without pending futures ends in the next loop iteration, so its task is about to work.
+    pending = [future for future in futures if not future.done()]
+    return bool(pending) and all(_is_own_future(future, is_own) for future in pending)
 
 
 def inner_futures(future: Any) -> list[Any]:
