@@ -12,7 +12,10 @@ from flowfabric.contracts.words import Word
 RUNNING_STEPS_MAX: Final = 8
 """The maximum number of running steps that a lease renewal reports."""
 STREAM_STEP_SUFFIX: Final = "__event_stream_handler"
-"""The end of the name of a step that only passes an agent's event on, and that lists leave out by default."""
+SIGNALS_STEP_SUFFIX: Final = "__signals"
+INTERRUPTED_STEP_SUFFIX: Final = "__interrupted"
+PLUMBING_SUFFIXES: Final = (STREAM_STEP_SUFFIX, SIGNALS_STEP_SUFFIX, INTERRUPTED_STEP_SUFFIX)
+"""The ends of the names of the steps that only pass on an agent's events and signals. Lists omit them."""
 
 
 class StepInProgress(Value):
@@ -68,5 +71,5 @@ class ReadStepsArgs(Command[RecordedSteps]):
     order: StepOrder = StepOrder.RECORDED
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
-    with_stream_steps: bool = False
-    """Whether to include the steps that only pass an agent's events on."""
+    with_plumbing: bool = False
+    """Whether to include the steps that only pass on an agent's events and signals."""

@@ -33,7 +33,7 @@ async def list_steps(arguments: Namespace) -> int:
         order=StepOrder.SLOWEST if arguments.slowest else StepOrder.RECORDED,
         cursor=arguments.cursor,
         limit=arguments.limit,
-        with_stream_steps=arguments.all,
+        with_plumbing=arguments.all,
     )
     page = await execute(arguments, read)
     if not (page.steps or arguments.json):

@@ -5,7 +5,7 @@ from typing import Final
 
 from flowfabric.contracts.journal import JournalEntry
 from flowfabric.core.instants import shown_time
-from flowfabric.core.journal.roles import CALLS, Role, is_stream_step, parts_of, role_of, unescape
+from flowfabric.core.journal.roles import CALLS, Role, is_plumbing_step, parts_of, role_of, unescape
 
 JOURNAL_HEADERS: Final = ["RECORDED", "KIND", "NAME", "#", "DETAIL"]
 INDENT: Final = "  "
@@ -14,7 +14,7 @@ _HANDLERS_ROLES: Final = CALLS | {Role.TRY, Role.PROCESS, Role.FAILURE, Role.UND
 
 def is_handlers_entry(entry: JournalEntry) -> bool:
     """Return whether an entry is a handler's call, or its try or outcome, and not the engine's own."""
-    return role_of(entry) in _HANDLERS_ROLES and not is_stream_step(entry)
+    return role_of(entry) in _HANDLERS_ROLES and not is_plumbing_step(entry)
 
 
 def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:

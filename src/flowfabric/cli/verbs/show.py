@@ -46,12 +46,12 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import Cost, ReadCostArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.contracts.steps import STREAM_STEP_SUFFIX, ReadStepsArgs, RunningStep, StepOrder
+from flowfabric.contracts.steps import PLUMBING_SUFFIXES, ReadStepsArgs, RunningStep, StepOrder
 from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
 from flowfabric.contracts.tenants import TENANT_TAG
 from flowfabric.core.explain.endings import awaited_words
 from flowfabric.core.instants import shown_time
-from flowfabric.core.journal.roles import is_stream_step
+from flowfabric.core.journal.roles import is_plumbing_step
 from flowfabric.core.payloads.celery_messages import shown_notes, task_call
 lazy from flowfabric.cli.verbs.history import step_lines
 lazy from flowfabric.cli.verbs.lists import shown_try
@@ -136,7 +136,7 @@ async def show(arguments: Namespace) -> int:
         "journal": [
             {name: getattr(entry, name) for name in ENTRY_FIELDS}
             for entry in report.journal
-            if arguments.all or not is_stream_step(entry)
+            if arguments.all or not is_plumbing_step(entry)
         ],
     }
     lines = [*field_lines(_fields(report, now)), "", *_why(report)]
@@ -234,7 +234,7 @@ async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> R
     has_journal = has_timeline = is_complete
     if not is_complete:
         listed = await read(ListStepsArgs)
-        shown = [step for step in listed.steps if not step.name.endswith(STREAM_STEP_SUFFIX)]
+        shown = [step for step in listed.steps if not step.name.endswith(PLUMBING_SUFFIXES)]
         has_journal = len(shown) <= ROWS_SHOWN and listed.next_cursor is None
         has_timeline = (await read(ListEventsArgs, limit=ROWS_SHOWN)).next_cursor is None
     journal = (await read(ReadJournalArgs)).entries if has_journal else ()

@@ -30,7 +30,7 @@ from typing import Final, TypeAlias
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.journal import CompensationState, JournalEntry, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.contracts.steps import STREAM_STEP_SUFFIX
+from flowfabric.contracts.steps import PLUMBING_SUFFIXES
 from flowfabric.errors import InvalidInput
 lazy from flowfabric.core.records import JournalRecord
 
@@ -317,9 +317,9 @@ def _role_in_old_format(entry: Entry) -> Role:
     return Role.STEP if has_run and role in (Role.NOTES, Role.TAGS, Role.WAITPOINT) else role
 
 
-def is_stream_step(entry: Entry) -> bool:
-    """Return whether an entry is a step that only passes an agent's event on."""
-    return (entry.full_name or entry.name).endswith(STREAM_STEP_SUFFIX)
+def is_plumbing_step(entry: Entry) -> bool:
+    """Return whether an entry is a step that only passes on an agent's event or signal."""
+    return (entry.full_name or entry.name).endswith(PLUMBING_SUFFIXES)
 
 
 def is_listed_step(entry: Entry, *, has_start_times: bool) -> bool:

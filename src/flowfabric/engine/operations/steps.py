@@ -7,7 +7,7 @@ import msgspec
 from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
 from flowfabric.core.indexes import JOURNAL, index_scope
-from flowfabric.core.journal.roles import is_listed_step, is_stream_step, shown_parts
+from flowfabric.core.journal.roles import is_listed_step, is_plumbing_step, shown_parts
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.engine.operations.journal import PAGE_ENTRIES
 from flowfabric.engine.operations.lists import index_pages, load_all, require_execution
@@ -45,7 +45,7 @@ async def read_steps(engine: Context, args: ReadStepsArgs, envelope: Envelope) -
     execution = await require_execution(engine, args.execution_id, envelope.namespace)
     first = int(cursor)
     wanted = first + args.limit if args.order is StepOrder.RECORDED else None
-    steps = await _scan(engine, execution, wanted, with_stream_steps=args.with_stream_steps)
+    steps = await _scan(engine, execution, wanted, with_plumbing=args.with_plumbing)
     numbered = list(enumerate(steps, 1))
     if args.order is StepOrder.SLOWEST:
         numbered.sort(key=lambda item: -item[1].duration_ms)
@@ -66,7 +66,7 @@ async def read_steps(engine: Context, args: ReadStepsArgs, envelope: Envelope) -
 
 
 async def _scan(
-    engine: Context, execution: Execution, wanted: int | None, *, with_stream_steps: bool
+    engine: Context, execution: Execution, wanted: int | None, *, with_plumbing: bool
 ) -> list[_Step]:
     """Return the steps in their order: all of them, or at least one more than the first ``wanted``."""
     scope = index_scope(execution.execution_id, str(execution.journal_generation))
@@ -87,7 +87,7 @@ async def _scan(
             )
             for _, version, entry in loaded.rows
             if isinstance(entry, JournalRecord) and is_listed_step(entry, has_start_times=has_start_times)
-            if with_stream_steps or not is_stream_step(entry)
+            if with_plumbing or not is_plumbing_step(entry)
         )
     return sorted(steps)
 

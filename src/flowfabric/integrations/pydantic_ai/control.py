@@ -23,6 +23,7 @@ from pydantic_ai.messages import (
 lazy from pydantic_ai._utils import abandon_threads_on_cancel  # A sync tool would otherwise be awaited whole.
 
 from flowfabric.contracts.ids import Name
+from flowfabric.contracts.steps import INTERRUPTED_STEP_SUFFIX, SIGNALS_STEP_SUFFIX
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.task import Task
 from flowfabric.task.integration import Integration, Operation
@@ -169,10 +170,10 @@ class Control:
         return self._ctx is not None and ctx.run_id == self._ctx.run_id
 
     async def _checkpoint(self, steer: str | None = None) -> bool:
-        return await self._stop.checkpoint(f"{self._agent_name}__signals", steer)
+        return await self._stop.checkpoint(self._agent_name + SIGNALS_STEP_SUFFIX, steer)
 
     async def _record[T](self, function: Callable[[], Awaitable[T]], returns: Any) -> T:
-        return await self._stop.record(f"{self._agent_name}__interrupted", function, returns)
+        return await self._stop.record(self._agent_name + INTERRUPTED_STEP_SUFFIX, function, returns)
 
     async def _cancel(self) -> NoReturn:
         self._is_cancelled = True
