@@ -12,6 +12,7 @@ from pydantic_ai.models.function import FunctionModel
 from flowfabric import FlowFabric, Task
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from flowfabric.testing import simulate
+from tests.integrations.agents.chats import Chat
 from tests.integrations.agents.scripted import scripted
 
 pytestmark = pytest.mark.library
@@ -213,3 +214,30 @@ async def test_each_item_of_a_loop_keeps_the_answer_of_its_own_agent(failing):
     async with simulate(ff):
         assert await (await ff.submit(answer)).result(timeout=20) == list("abc")
     assert sorted(looked_up) == list("abc")
+
+
+@pytest.mark.parametrize("option", ["stop", "steer"])
+async def test_an_added_signal_holds_an_open_run_back_unless_its_version_leaves_it_out(option, caplog):
+    def release(version, options_for):
+        ff = FlowFabric()
+        chat = Chat(ff)
+
+        @ff.handler(name="ask", version=version)
+        async def ask(task: Task):
+            return (await run_agent(task, chat.agent, "do refund", **options_for(task))).output
+
+        return ff, ask
+
+    old, ask = release(1, lambda _: {})
+    for is_guarded in (True, False):
+        new, _ = release(
+            2, lambda task, skips=is_guarded: {} if skips and task.version < 2 else {option: "s"}
+        )
+        async with simulate(old) as sim:
+            run = await old.submit(ask)
+            await sim.deploy(new)
+            await run.approve("refund", by="ada")
+            await sim.settle()
+            assert await run.state() == ("completed" if is_guarded else "waiting")
+    assert "held back" in caplog.text
+    caplog.clear()

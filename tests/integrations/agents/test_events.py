@@ -2,12 +2,11 @@
 
 import asyncio
 import json
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 import pydantic_ai
 import pytest
-from ag_ui.core import RunAgentInput
 from pydantic import SecretStr
 from pydantic_ai import Agent, BinaryContent, RunContext
 from pydantic_ai.messages import (
@@ -18,17 +17,15 @@ from pydantic_ai.messages import (
     PartStartEvent,
 )
 from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
-from pydantic_ai.ui.ag_ui import AGUIAdapter
-from pydantic_ai.ui.vercel_ai import VercelAIAdapter
-from pydantic_ai.ui.vercel_ai.request_types import SubmitMessage
 
 from flowfabric import FlowFabric, SyncTask, Task, sync
 from flowfabric.codec import Encrypt, Offload, Undecodable
-from flowfabric.errors import RunFailed
+from flowfabric.errors import InvalidEventCursor, InvalidInput, RunFailed
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, agent_events, emit_events, run_agent
 from flowfabric.integrations.pydantic_ai.streaming import text_of
 from flowfabric.reruns.branches import current_tries
 from flowfabric.stores.memory import MemoryStore
+from tests.integrations.agents.adapters import ag_ui, deltas, types, vercel
 from tests.kit.stores import FaultyStore
 from tests.support.polling import until
 from tests.support.simulations import also_served, on_each_store
@@ -91,30 +88,6 @@ def text_in(events):
 
 def results_in(events):
     return [event.part for event in events if isinstance(event, FunctionToolResultEvent)]
-
-
-async def adapted(adapter, events):
-    lines = [line async for line in adapter.encode_stream(adapter.transform_stream(events))]
-    return [json.loads(line.removeprefix("data: ")) for line in lines if "[DONE]" not in line]
-
-
-async def vercel(events):
-    return await adapted(VercelAIAdapter(Agent("test"), SubmitMessage(id="chat", messages=[])), events)
-
-
-async def ag_ui(events):
-    given = RunAgentInput(
-        thread_id="chat", run_id="1", state={}, messages=[], tools=[], context=[], forwarded_props={}
-    )
-    return await adapted(AGUIAdapter(Agent("test"), given), events)
-
-
-def types(chunks):
-    return [chunk["type"] for chunk in chunks]
-
-
-def deltas(chunks, kind, field="delta"):
-    return "".join(chunk[field] for chunk in chunks if chunk["type"] == kind)
 
 
 async def cut():
@@ -340,21 +313,55 @@ async def test_a_call_that_a_stop_has_left_without_a_result_is_reported_as_inter
     assert [part.outcome for part in results_in(await events_of(await ff.submit(answer)))] == ["interrupted"]
 
 
-async def test_a_cancelled_runs_stream_ends_as_an_aborted_one(ff):
+async def test_a_cancelled_runs_stream_ends_as_an_aborted_one(ff, caplog):
     reader = Reader()
-    cancelled = asyncio.Event()
     async with ff, working(ff) as worker:
-        run = await submit(ff, agent_of(["It ", cancelled.wait, "co", asyncio.Future]))
+        run = await submit(ff, agent_of(["It ", asyncio.Future]))
         reading = asyncio.create_task(reader.read(run))
         await reader.has("It ")()
         await run.cancel()
-        cancelled.set()
         await until(lambda: not worker.leases)
         with pytest.raises(pydantic_ai.RunCancelled):
             await reading
         chunks = await vercel(agent_events(run))
     assert deltas(chunks, "text-delta") == "It "
     assert types(chunks)[-3:] == ["text-end", "abort", "finish-step"]
+    assert caplog.messages == [f"the handler of {run.execution_id} is stopped: cancelled"]
+    caplog.clear()
+
+
+@also_served
+async def test_a_reader_selects_one_turn_of_a_run_that_goes_on(ff, sim):
+    agent = agent_of(["One."], call("refund", "{}"), ["Three."])
+    agent.tool_plain(name="refund", requires_approval=True)(lambda: None)
+
+    @ff.handler
+    async def chat(task: Task):
+        await task.wait_for_signal("message")
+        await task.emit("begin")
+        with suppress(pydantic_ai.RunCancelled):
+            await run_agent(task, agent, "go", stop="stop")
+        await task.emit("end")
+        return await task.restart()
+
+    run = await ff.submit(chat)
+    for name in ("message", "message", "stop", "message"):
+        await run.signal(name)
+        await sim.settle()
+    async with aclosing(run.follow()) as updates:
+        cursors = (update.cursor async for update in updates if update.content.get("type") == "begin")
+        turns = [agent_events(run, after=await anext(cursors), until="end") for _ in range(3)]
+    first, stopped, last = [[event async for event in turn] for turn in turns]
+    assert [text_in(first), text_in(stopped), text_in(last)] == ["One.", "", "Three."]
+    assert [result.outcome for result in results_in(stopped)] == ["interrupted"]
+
+
+async def test_a_bad_selection_is_refused_at_once(ff, sim):
+    run = await submit(ff, agent_of(ANSWER))
+    with pytest.raises(InvalidEventCursor):
+        agent_events(run, after="yesterday")
+    with pytest.raises(InvalidInput, match="until"):
+        agent_events(run, until=7)
 
 
 async def test_a_failed_runs_stream_ends_with_its_error(ff, sim):

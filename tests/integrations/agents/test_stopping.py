@@ -24,8 +24,13 @@ pytestmark = pytest.mark.library
 streamed_or_not = pytest.mark.parametrize("streams", [True, False])
 
 
+@pytest.fixture(autouse=True)
+def real_grace(monkeypatch):
+    monkeypatch.setattr("flowfabric.task.leases.grace.GRACE_S", 5)
+
+
 @pytest.fixture
-def short_grace(monkeypatch):
+def short_grace(monkeypatch, real_grace):
     monkeypatch.setattr("flowfabric.task.leases.grace.GRACE_S", 0.05)
 
 

@@ -23,7 +23,9 @@ from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartEndEvent,
 
 from flowfabric import sync
 from flowfabric.client.runs import Run
+from flowfabric.client.updates import Updates
 from flowfabric.codec import require_decoded
+from flowfabric.contracts.ids import Name
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import STREAM_STEP_SUFFIX
 from flowfabric.engine.outages import reading_values
@@ -34,6 +36,7 @@ from flowfabric.integrations.pydantic_ai.streaming import text_of
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task import Task
 from flowfabric.task.integration import Integration
+from flowfabric.util import arguments
 
 FRAME_TYPE: Final = "agent_events"
 _END: Final = '"end"'
@@ -128,7 +131,9 @@ async def _write_series(task: Task, masks: EventMasks, events: AsyncIterable[Age
 # Reading
 
 
-def agent_events(run: Run[Any] | sync.Run[Any]) -> AgentEvents:
+def agent_events(
+    run: Run[Any] | sync.Run[Any], *, after: str | None = None, until: str | None = None
+) -> AgentEvents:
     """Return the events that ``emit_events`` stores in a run, from the first one until the run ends.
 
     Iterate with ``async for``, or with ``for`` if the run belongs to a sync app. Responses never overlap, and
@@ -137,20 +142,30 @@ def agent_events(run: Run[Any] | sync.Run[Any]) -> AgentEvents:
     A reader that starts after a request was repeated gets only the last response. One that has already
     received a part of another gets a ``ModelResponseRejectedEvent`` for that, and then the new response.
 
+    Args:
+        run: the run to read.
+        after: the cursor of an update from ``Run.follow``, after which the events begin.
+        until: the type of a frame that ends the events, as the run's completion does. A handler with many
+            turns emits a frame before and after each, so that a reader can select one.
+
     Raises:
+        InvalidEventCursor: ``after`` is no cursor.
+        InvalidInput: ``until`` is no frame's type.
         pydantic_ai.RunCancelled: after the last event, if the run was cancelled. It carries no messages.
         RunFailed, RunExpired, RunSkipped: after the last event, as in ``Run.result``.
         Undecodable: the app lacks the codec that has hidden the events.
         EventsTrimmed: frames were removed before they were read.
     """
-    return AgentEvents(run)
+    arguments.require(until, Name | None, "until", "a frame's type, or None")
+    return AgentEvents(run, after, until)
 
 
 class AgentEvents:
     """The iterator that ``agent_events`` returns."""
 
-    def __init__(self, run: Run[Any] | sync.Run[Any]) -> None:
-        self._run, self._events = run, _read_events(run if isinstance(run, Run) else run._inner)
+    def __init__(self, run: Run[Any] | sync.Run[Any], after: str | None, until: str | None) -> None:
+        followed = run if isinstance(run, Run) else run._inner
+        self._run, self._events = run, _read_events(followed, followed.follow(after), until)
 
     def __aiter__(self) -> Self:
         return self
@@ -168,9 +183,11 @@ class AgentEvents:
         await self._events.aclose()
 
 
-async def _read_events(run: Run[Any]) -> AsyncGenerator[AgentStreamEvent]:
+async def _read_events(
+    run: Run[Any], following: Updates, until: str | None
+) -> AsyncGenerator[AgentStreamEvent]:
     reader, state = _Reader(), None
-    async with aclosing(run.follow()._read_messages()) as updates:
+    async with aclosing(following._read_messages()) as updates:
         while state is None:
             with reading_values():
                 update = await anext(updates)
@@ -179,6 +196,8 @@ async def _read_events(run: Run[Any]) -> AsyncGenerator[AgentStreamEvent]:
                     yield event
             elif update.name == "frame" and update.content["fields"]["frame_type"] == FRAME_TYPE:
                 reader.add(update.content["fields"], update.content["attempt_index"])
+            elif update.name == "frame" and update.content["fields"]["frame_type"] == until:
+                state = PublicState.COMPLETED
             elif update.name == "ended":
                 state = update.content["public_state"]
     for event in reader.finish(is_completed=state is PublicState.COMPLETED):
