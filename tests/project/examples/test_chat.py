@@ -1,119 +1,182 @@
-"""The chat walk-through, with OpenAI's SDK and a model server that records its requests."""
+"""The chat walk-through over HTTP. Its page is tested in ``tests/system/browser``."""
 
-import json
-import runpy
-import threading
-from types import SimpleNamespace
+import asyncio
+from contextlib import suppress
+from itertools import islice
 
 import httpx
 import pytest
 
-from tests.project.examples.terminal import PATIENCE_S, Terminal, eventually
-from tests.project.tree import ROOT
+from flowfabric import FlowFabric
+from flowfabric.integrations.pydantic_ai import agent_events
+from tests.integrations.agents.adapters import ag_ui, deltas, types, vercel
+from tests.project.examples.chats import HELLO, Visitor, chat_terminal, recording_model, refunds, start_chat
+from tests.project.examples.terminal import PATIENCE_S
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.slow, pytest.mark.realtime]
 
+REMEMBERED = "You have had your refund already. "
+DYING_PAYMENT = """
+import os
+real_pay = pay
+def pay(*arguments, **options):
+    real_pay(*arguments, **options)
+    os._exit(9)
+"""
+
 
 @pytest.fixture
 def model():
-    """The example's stand-in. It holds back the rest of an answer after one word, until ``go_on`` is set."""
-    stand_in = runpy.run_path(str(ROOT / "examples/chat/stand_in.py"))
-    requests, go_on = [], threading.Event()
-
-    def answer(messages):
-        requests.append(messages[-1]["content"])
-        for piece in stand_in["scripted_answer"](messages):
-            yield piece
-            if "content" in piece:
-                go_on.wait()
-
-    with stand_in["start"](answer) as server:
-        yield SimpleNamespace(url=f"http://127.0.0.1:{server.server_port}/v1", requests=requests, go_on=go_on)
-        go_on.set()
-        server.shutdown()
+    with recording_model() as model:
+        yield model
 
 
 @pytest.fixture
-def browser():
+def chat():
     url = f"http://127.0.0.1:{free_port()}"
-    with httpx.Client(base_url=url, timeout=PATIENCE_S, trust_env=False) as browser:
-        yield browser
+    with httpx.Client(base_url=url, timeout=PATIENCE_S, trust_env=False) as client:
+        yield Visitor(client)
 
 
 @pytest.fixture
-def terminal(tmp_path, model, browser):
-    variables = {
-        "PORT": str(browser.base_url.port),
-        "OPENAI_BASE_URL": model.url,
-        "OPENAI_API_KEY": "made-up",
-    }
-    with Terminal("chat", tmp_path, **variables) as terminal:
+def terminal(tmp_path, model, chat):
+    with chat_terminal(tmp_path, model, chat.client) as terminal:
+        start_chat(terminal, chat.client)
         yield terminal
 
 
-def start_chat(terminal, browser):
-    process = terminal.start("python demo.py")
-    eventually(lambda: browser.get("/").is_success)
-    return process
+def texts(chunks):
+    return (chunk["delta"] for chunk in chunks if chunk["type"] == "text-delta")
 
 
-def say(browser, text):
-    return f"/turns/{browser.post('/chats/ada', json={'text': text}).json()}"
+def answer(chunks):
+    return "".join(texts(chunks))
 
 
-def events(browser, turn):
-    with browser.stream("GET", f"{turn}/events") as response:
-        for line in response.iter_lines():
-            if line.startswith("event: "):
-                name = line.removeprefix("event: ")
-            elif line.startswith("data: "):
-                yield name, json.loads(line.removeprefix("data: "))
-
-
-def tokens(browser, turn):
-    for name, data in events(browser, turn):
-        if name == "frame" and data["fields"]["frame_type"] == "token":
-            yield data["fields"]["payload"]
-
-
-def test_an_answer_streams_live_and_a_budget_stops_the_next_turn_before_its_request(terminal, browser, model):
-    start_chat(terminal, browser)
-    answer = tokens(browser, say(browser, "hello"))
-    assert next(answer) == "I "  # The model has not sent its second word yet.
+def test_an_answer_streams_live_and_a_budget_stops_the_next_turn_before_its_request(terminal, chat, model):
+    model.go_on.clear()
+    words = texts(chat.turn("hello"))
+    assert next(words) == "I "  # The model has not sent its second word yet.
     model.go_on.set()
-    assert "".join(answer) == "remember 0 messages. Ask for a refund, or for the manual. "
-    before = browser.get("/chats/ada").json()
-    assert (before["lines"][0], before["tokens"]) == ("hello", 100)
+    assert "I " + "".join(words) == HELLO.format(0)
+    assert chat.history()["usage"].endswith(" 100 tokens today")
 
     terminal.run("budget limit")
-    assert dict(events(browser, say(browser, "too dear")))["ended"]["failure_category"] == "budget_exceeded"
-    assert model.requests == ["hello"]
-    assert browser.get("/chats/ada").json() == before
+    assert answer(chat.turn("too dear")) == ""
+    assert chat.history()["notice"] == "Failed: BudgetExceeded"
+    assert model.requests == [["hello"]]
 
     terminal.run("budget remove-overrides")
-    assert "".join(tokens(browser, say(browser, "again"))).startswith("I remember 2 messages.")
+    assert answer(chat.turn("again")) == HELLO.format(3)
+    assert model.requests[-1] == ["hello", HELLO.format(0), "too dear", "again"]
 
 
-def test_an_approval_outlasts_the_server_and_the_re_run_repeats_no_request(terminal, browser, model):
-    model.go_on.set()
-    first = start_chat(terminal, browser)
-    turn = say(browser, "a refund, please")
-    assert any(
-        name == "state" and data["public_state"] == "suspended" for name, data in events(browser, turn)
-    )
-    terminal.kill(first)
-    assert model.requests == ["a refund, please"]
+def test_an_approval_outlasts_the_server_and_the_re_run_repeats_no_request(terminal, chat, model):
+    cursor = chat.say("a refund, please")
+    assert next(chat.approvals())["arguments"] == {"cents": 999}
+    terminal.kill(terminal.started[0])
 
-    start_chat(terminal, browser)
-    approval = browser.get(f"{turn}/approval").json()
-    assert approval["arguments"] == {"cents": 999}
-    browser.post(f"{turn}/approval/{approval['id']}", json={"arguments": {"cents": 500}}).raise_for_status()
-    assert "".join(tokens(browser, turn)) == "The tool says: 500 cents are refunded. "
-    assert model.requests == ["a refund, please", "500 cents are refunded."]
-    assert browser.get("/chats/ada").json()["tokens"] == 200
+    start_chat(terminal, chat.client)
+    chat.approve(next(chat.approvals()), 500)
+    assert answer(chat.chunks(cursor)) == "The tool says: 500 cents are refunded. "
+    assert [request[-1] for request in model.requests] == ["a refund, please", "500 cents are refunded."]
+    assert chat.history()["usage"].endswith(" 200 tokens today")
 
-    assert "Unplug the lamp." in "".join(tokens(browser, say(browser, "the manual, please")))
-    assert browser.get("/chats/ada").json()["bytes"] > 2**20
-    assert len(model.requests[-1]) == 1_000
-    terminal.debug_all("demo:ff")
+    assert "Unplug the lamp." in answer(chat.turn("the manual, please"))
+    assert int(chat.history()["usage"].split()[0]) > 2**20
+    assert len(model.requests[-1][-1]) == 100
+
+
+def test_a_refund_whose_process_dies_before_it_is_recorded_is_paid_once(terminal, chat):
+    terminal.kill(terminal.started[0])
+    stand_in = terminal.folder / "stand_in.py"
+    source = stand_in.read_text()
+    stand_in.write_text(f"{source}\n{DYING_PAYMENT}")
+    dying = start_chat(terminal, chat.client)
+    cursor = chat.say("a refund, please")
+    with suppress(httpx.TransportError):
+        chat.approve(next(chat.approvals()), 500)
+    assert (dying.wait(PATIENCE_S), refunds(terminal)) == (9, [500])
+
+    stand_in.write_text(source)
+    start_chat(terminal, chat.client)
+    assert answer(chat.chunks(cursor)) == "The tool says: 500 cents are refunded. "
+    assert answer(chat.turn("my refund?")) == REMEMBERED
+    assert refunds(terminal) == [500]
+
+
+@pytest.mark.parametrize("when", ["beside it", "after it"])
+def test_a_refund_is_remembered_although_another_tool_call_fails(terminal, chat, model, when):
+    first, second = model.call("a", "refund", cents=1), model.call("b", "refund", cents=2)
+    if when == "beside it":
+        second["tool_calls"][0]["index"] = 1
+        model.answers["two, please"] = [first, second]
+    else:
+        model.answers |= {"two, please": [first], "500 cents are refunded.": [second]}
+    cursor = chat.say("two, please")
+    for approval in islice(chat.approvals(), 2):
+        chat.approve(approval, 500 if approval["arguments"] == {"cents": 1} else 20_000)
+    assert types(chat.chunks(cursor))[-1] == "finish"
+    assert chat.history()["notice"] == "Failed: ValueError"
+    assert answer(chat.turn("my refund?")) == REMEMBERED
+    assert refunds(terminal) == [500]
+
+
+def test_a_follow_up_that_a_failing_request_has_read_is_in_the_history_once(terminal, chat, model):
+    model.answers["hurry"] = [ConnectionError]
+    cursor = chat.say("a refund, please")
+    approval = next(chat.approvals())
+    for _ in range(2):
+        chat.post("messages/7", text="hurry")
+    chat.approve(approval, 500)
+    assert answer(chat.chunks(cursor)) == ""
+    assert answer(chat.turn("my refund?")) == REMEMBERED
+    assert model.requests[-1] == ["a refund, please", "500 cents are refunded.", "hurry", "my refund?"]
+
+
+def test_both_adapters_end_each_stopped_turn_while_the_chat_goes_on(terminal, chat, model):
+    model.go_on.clear()
+    in_answer = chat.say("a story, please")
+    served = chat.chunks(in_answer)
+    assert next(texts(served)) == "Once "
+    chat.post("stop")
+    assert types(served) == ["text-end", "finish-step", "finish"]
+    at_approval = chat.say("a refund, please")
+    next(chat.approvals())
+    chat.post("stop")
+    assert types(chat.chunks(at_approval))[-1] == "finish"
+
+    async def read(adapt, cursor):
+        async with FlowFabric(f"sqlite:///{terminal.folder}/flowfabric.db") as ff:
+            [run] = [ff.run(one.execution_id) async for one in ff.runs()]
+            return await adapt(agent_events(run, after=cursor, until="saved"))
+
+    text, call = (asyncio.run(read(vercel, cursor)) for cursor in (in_answer, at_approval))
+    assert deltas(text, "text-delta") == "Once "
+    assert [kind for kind in types(call) if kind.startswith("tool-")] == [
+        "tool-input-start",
+        "tool-input-delta",
+        "tool-input-available",
+        "tool-output-available",
+    ]
+    text, call = (asyncio.run(read(ag_ui, cursor)) for cursor in (in_answer, at_approval))
+    assert deltas(text, "TEXT_MESSAGE_CONTENT") == "Once "
+    assert types(text)[-2:] == ["TEXT_MESSAGE_END", "RUN_FINISHED"]
+    assert [kind for kind in types(call) if kind.startswith(("TOOL_", "RUN_"))] == [
+        "RUN_STARTED",
+        "TOOL_CALL_START",
+        "TOOL_CALL_ARGS",
+        "TOOL_CALL_END",
+        "TOOL_CALL_RESULT",
+        "RUN_FINISHED",
+    ]
+    assert refunds(terminal) == []
+
+
+def test_a_bad_message_or_cursor_is_refused_and_the_chat_goes_on(terminal, chat):
+    for text in ("", "x" * 4_001, 7):
+        assert chat.client.post("/chats/ada/messages/1", json={"text": text}).status_code == 422
+    assert chat.client.get("/chats/ada/turn", params={"after": "yesterday"}).status_code == 400
+    chat.post("stop")  # A stop between two turns ends neither.
+    assert answer(chat.turn("🙂" * 4_000)) == HELLO.format(0)

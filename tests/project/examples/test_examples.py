@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from flowfabric.util.warning_codes import Code
+from tests.project.examples.chats import HELLO, Visitor
 from tests.project.examples.terminal import DEBUG_ALL, KEEP_SIMULATIONS
 from tests.project.tree import ROOT
 from tests.support import postgres, valkey
@@ -153,11 +154,10 @@ def test_the_chat_without_a_key_streams_a_turn_and_remembers_it(store, start):
     start("chat/demo.py", store, PORT=str(port), OPENAI_API_KEY="")
     patient = httpx.HTTPTransport(retries=9)
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=patient, timeout=60) as browser:
-        turn = browser.post("/chats/a", json={"text": "hello"}).json()
-        tokens = re.findall(r'"payload":"([^"]+)"', browser.get(f"/turns/{turn}/events").text)
+        chat = Visitor(browser)
+        tokens = [chunk["delta"] for chunk in chat.turn("hello") if chunk["type"] == "text-delta"]
         assert len(tokens) > 1
-        assert "remember " in "".join(tokens)
-        assert browser.get("/chats/a").json()["lines"] == ["hello", "".join(tokens)]
+        assert chat.lines() == ["hello", "".join(tokens)] == ["hello", HELLO.format(0)]
 
 
 @pytest.mark.subprocess
