@@ -376,6 +376,8 @@ class ClaimedWork(Value):
     """Whether a worker has seen a call in those blocks, so that the rollback has to reach them."""
     last_signal: tuple[int, int] | None = None
     """See ``NextRound.last_signal``."""
+    waiting_calls: tuple[int, ...] = ()
+    """In a rollback, the steps with such blocks that were waiting; see ``SuspendBranchesArgs``."""
 
     @property
     def has_earlier_rules(self) -> bool:

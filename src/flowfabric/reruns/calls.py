@@ -77,6 +77,10 @@ class Origin(Protocol):
     path: str
 
     @property
+    def spared(self) -> tuple[object, ...]:
+        """The members of groups in which the branch is cleaning up."""
+
+    @property
     def is_stopped(self) -> bool:
         """Whether the branch may not start new calls, because its race or other group is already decided."""
 
@@ -160,6 +164,10 @@ class Call:
         """Return whether the run will be held back when this new call begins."""
         return False
 
+    def has_returned_before(self) -> bool:
+        """Return whether the call is known to have returned in an earlier run, although it has no event."""
+        return False
+
     def pass_over(self) -> bool:
         """Ask a rollback, which has blocked this new call, to go on. Return whether it does."""
         return False
@@ -167,7 +175,7 @@ class Call:
     def event(self, flags: int = 0) -> Event:
         """Return the event that represents the end of this call in the event order."""
         if self.is_cancelled:
-            flags |= Flag.CANCELLED
+            flags |= Flag.CANCELLED | (Flag.SPARED if self.branch.spared else 0)
         if self.is_cancel_requested:
             flags |= Flag.INTERRUPTED
         return Event(self.key, int(flags | (Flag.OPTIONAL if self.is_optional else 0)), self.value)

@@ -686,6 +686,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether a clean-up block has recorded work after a stop, so that no replay may keep the journal."""
     interrupted_steps: tuple[str, ...] = ()
     """The journal names of the steps that the latest cancellation or expiry has interrupted."""
+    waiting_calls: tuple[int, ...] = ()
+    """See ``SuspendBranchesArgs``. It is kept until a worker continues the handler."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -131,15 +131,20 @@ class Gate:
 
     @property
     def is_busy(self) -> bool:
+        """Whether the gate ``is_moving``, or a cancelled call is about to end."""
+        return self.is_moving or (
+            self.is_ordering and any(call.is_cancel_requested for call in self._arrivals.calls.values())
+        )
+
+    @property
+    def is_moving(self) -> bool:
         """Whether an event is ready or about to be ready, or a thread is about to call a ``Task`` method."""
         if not self.is_ordering:
             return False
         arrivals = self._arrivals
         if self._quiescence.is_scheduled or arrivals.ready or arrivals.parked or self._starting:
             return True
-        return (
-            any(call.is_cancel_requested for call in arrivals.calls.values()) or self.code.has_running_thread
-        )
+        return self.code.has_running_thread
 
     @property
     def open_calls(self) -> list[Call]:
@@ -228,7 +233,8 @@ class Gate:
     async def deliver(self, call: Call) -> None:
         """Block a finished call until its event is the next in the order.
 
-        If the caller is cancelled meanwhile, the ``CancelledError`` becomes the call's error.
+        If the caller is cancelled meanwhile, the ``CancelledError`` becomes the call's error, unless the call
+        returned in an earlier run.
         """
         self._arrivals.looking.discard(call)
         if not self.is_ordering:
@@ -247,7 +253,8 @@ class Gate:
                 await call.delivery
             except asyncio.CancelledError as error:
                 flags = call.listed.flags if call.listed and self.is_ordering else 0
-                if call.is_delivered or flags & _CANCELLED_TASK != Flag.INTERRUPTED:
+                is_cancelled = call.is_delivered or flags & _CANCELLED_TASK != Flag.INTERRUPTED
+                if is_cancelled and not call.has_returned_before():
                     call.error = error
                 self.wake()
 
