@@ -300,7 +300,8 @@ async def report_stop(leased: LeasedEngine, outcome: Outcome) -> None:
     if names := [name for name, _ in lease.interrupted][:RUNNING_STEPS_MAX]:
         stopped = lease.stop_report(has_stopped=not lease.threads)
         commands.append(replace(stopped, interrupted_steps=tuple(names)))
-    if lease.has_compensations or lease.is_awaited:
+    may_be_ending = lease.has_run_ended or lease.stop_reason is not Stop.HAND_OVER
+    if lease.has_compensations or (lease.is_awaited and may_be_ending):
         _warn_of_late_stop(lease)
         has_unwound = lease.phase is Phase.ENDED and not isinstance(outcome, HandedOver)
         commands.append(
