@@ -1,7 +1,7 @@
 """SQLAlchemy integration: submitting in a session's transaction, and steps that commit exactly once.
 
-If a sync function of ``once`` runs on the event loop, its result skips the codecs that have an ``async def
-encode``, with a warning. ``asyncio.to_thread`` avoids that.
+A sync function of ``once`` that has a result is refused on the event loop if a codec has an ``async def
+encode``. ``asyncio.to_thread`` avoids that.
 """
 
 import inspect
