@@ -89,24 +89,26 @@ async def converse(task: Task, chat: str) -> None:
 
 
 async def take_turn(task: Task, history: History, text: str) -> History:
+    earlier = ModelMessagesTypeAdapter.validate_json(history.messages_json)
+    estimate = (len(history.messages_json) + len(text)) // 3 + 4_000  # every request sends the history again
     with capture_run_messages() as so_far:
         try:
             result = await run_agent(
                 task,
                 agent,
                 text,
-                message_history=ModelMessagesTypeAdapter.validate_json(history.messages_json),
+                message_history=earlier,
                 stop="stop",
                 steer="message",
                 approval={"editable": True},
-                reserve_tokens=(len(history.messages_json) + len(text)) // 3 + 4_000,
+                reserve_tokens=estimate,
             )
             messages, notice = result.all_messages(), ""
         except RunCancelled as stopped:
             messages, notice = stopped.all_messages(), "Stopped."
         except Exception as error:  # a refund may have been paid, so the history must keep this turn too
             log.exception("A turn has failed")
-            messages, notice = so_far, f"Failed: {type(error).__name__}"
+            messages, notice = so_far or earlier, f"Failed: {type(error).__name__}"
     return History(history.turns + 1, ModelMessagesTypeAdapter.dump_json(messages).decode(), notice)
 
 
@@ -127,7 +129,7 @@ async def read_history(chat: str) -> dict:
         for part in message.parts:
             match part:
                 case UserPromptPart() | TextPart() | ToolReturnPart():
-                    lines.append({"kind": part.part_kind, "text": part.content})
+                    lines.append({"kind": part.part_kind, "text": str(part.content)})
                 case ToolCallPart():
                     lines.append({"kind": part.part_kind, "text": part.tool_name})
     tokens = (await ff.budget("chat").status()).usage.get("tokens", 0)
@@ -169,7 +171,7 @@ async def answer(
         await run.approve(waitpoint_id, by="clerk", arguments=arguments)
 
 
-app = FastAPI(lifespan=lifespan(ff, worker=True, drain_timeout_s=1))
+app = FastAPI(lifespan=lifespan(ff, worker=True, drain_timeout_s=1, lease_ttl_ms=5_000))
 app.add_exception_handler(FlowFabricError, error_response)
 app.include_router(chats)
 

@@ -45,7 +45,7 @@ def recording_model():
 @contextmanager
 def chat_terminal(tmp_path, model, client):
     """Open the walk-through's terminal. None of its processes may give a warning."""
-    variables = {"OPENAI_BASE_URL": model.url, "OPENAI_API_KEY": "made-up", "FF_LEASE_TTL": "3s"}
+    variables = {"OPENAI_BASE_URL": model.url, "OPENAI_API_KEY": "made-up"}
     with Terminal("chat", tmp_path, PORT=str(client.base_url.port), **variables) as terminal:
         yield terminal
         logged = "".join(map(terminal.output, terminal.started))
