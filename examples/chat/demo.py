@@ -171,7 +171,7 @@ async def answer(
         await run.approve(waitpoint_id, by="clerk", arguments=arguments)
 
 
-app = FastAPI(lifespan=lifespan(ff, worker=True, drain_timeout_s=1, lease_ttl=5))
+app = FastAPI(lifespan=lifespan(ff, worker=True, drain_timeout_s=1, lease_ttl_ms=5_000))
 app.add_exception_handler(FlowFabricError, error_response)
 app.include_router(chats)
 
