@@ -35,6 +35,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
 from enum import Enum, StrEnum, auto
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NoReturn, Protocol
 
@@ -219,6 +220,7 @@ class Lease:
         inner_cleanups: the number of running clean-up steps inside other steps, which began after that stop.
         run: the activity of a handler that takes ``task``, while it runs.
         pending_stop: the cancellation or deadline that waits, or has waited, for its running steps.
+        pending_reason: the reason with which it stops the handler.
         interrupted: the journal keys of the steps that such a stop has interrupted.
         is_awaited: whether the store may be waiting for the report that the handler has stopped.
         has_begun_calls: whether the handler has begun a step, a wait or a child.
@@ -248,6 +250,7 @@ class Lease:
     inner_cleanups = 0
     run: BranchingRun | None = None
     pending_stop: PendingStop | None = None
+    pending_reason = Stop.CANCELLED
     interrupted: frozendict[JournalKey, None] = frozendict()
     is_awaited = has_begun_calls = has_left_calls = has_thread_in_block = False
     needs_rerun: bool | None = None
@@ -323,6 +326,11 @@ class Lease:
     def is_interrupted(self) -> bool:
         """Whether the handler was stopped or has no lease, so that it can only unwind."""
         return self.stop_reason is not None or self.phase not in _OPEN
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether a simulation treats the worker as dead."""
+        return self.stop_reason is Stop.CRASH
 
     @property
     def is_continued_later(self) -> bool:
@@ -430,7 +438,8 @@ class Lease:
             self.stop(reason)
             return False
         if self.pending_stop is None:
-            self.pending_stop = PendingStop(self, self.run, reason)
+            self.pending_reason = reason
+            self.pending_stop = PendingStop(self, self.run, partial(self._stop_unless_finished, reason))
         return True
 
     def note_late_record(self, journal_key: JournalKey) -> None:
@@ -487,9 +496,9 @@ class Lease:
         if "awaits_rollback" in refusal.details:
             self.stop_after_steps(Stop.CANCELLED)
         else:
-            self.stop_unless_finished(Stop.CANCELLED)
+            self._stop_unless_finished(Stop.CANCELLED)
 
-    def stop_unless_finished(self, reason: Stop) -> None:
+    def _stop_unless_finished(self, reason: Stop) -> None:
         """Like ``stop``, but spare the closing dependencies of an ended handler until the next renewal."""
         if self.phase is Phase.FINISHING and not self.steps and self.stop_reason is None:
             self.note_stop(reason)

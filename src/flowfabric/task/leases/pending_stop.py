@@ -9,17 +9,17 @@
 
 import asyncio
 import time
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import Context
-from typing import Final, NoReturn
+from typing import Final, NoReturn, Protocol
 
 from flowfabric.reruns.awaits import Join, State
-from flowfabric.reruns.branches import Branch, BranchingRun
+from flowfabric.reruns.branches import Branch, BranchingRun, Try
 from flowfabric.reruns.calls import Call, current_call
 from flowfabric.reruns.lifetimes.cleanups import is_cleanup_call, is_in_cleanup_step
 from flowfabric.task.leases import grace
-from flowfabric.task.leases.lease import Lease, Stop
-from flowfabric.task.leases.shields import CHECK_S
+from flowfabric.task.leases.shields import CHECK_S, Shields
 
 REGISTRATION_S: Final = 1.0
 """How long the handler may work outside calls after a step is recorded, to reach that step's registration."""
@@ -27,24 +27,40 @@ THREAD_S: Final = 0.02
 """The same for a thread when the stop arrives, since a step may just have returned to it."""
 
 
+class StoppedLease(Protocol):
+    """The part of a ``Lease`` that its stop uses."""
+
+    steps: dict[Try, float]
+    shields: Shields | None
+    cleanup_until: float
+    inner_cleanups: int
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the handler was stopped or has no lease."""
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether a simulation treats the worker as dead."""
+
+    def note_interrupted(self, tries: Iterable[Try]) -> None:
+        """Record that the stop interrupts these tries."""
+
+
 class PendingStop:
-    """The stop of one handler. Creating it begins the wait.
+    """The stop of one handler. Creating it begins the wait, after which it calls ``stop``."""
 
-    Attributes:
-        reason: the reason with which the handler will be stopped.
-    """
-
-    def __init__(self, lease: Lease, run: BranchingRun, reason: Stop) -> None:
-        self.reason, self._lease, self._run, self._since = reason, lease, run, time.monotonic()
+    def __init__(self, lease: StoppedLease, run: BranchingRun, stop: Callable[[], None]) -> None:
+        self._lease, self._run, self._since = lease, run, time.monotonic()
         self._registers_until = self._since + (THREAD_S if run.running_threads else 0)
         self._changed = asyncio.Event()
         self._blocked: list[Join] = []
-        self._task = run.loop.create_task(self._stop(), name="flowfabric stop", context=Context())
+        self._task = run.loop.create_task(self._wait(stop), name="flowfabric stop", context=Context())
 
     def admits(self, branch: Branch) -> bool:
         """Return whether a branch's new call, other than a report, may begin."""
         lease = self._lease
-        if lease.stop_reason is not None:
+        if lease.is_interrupted:
             return True  # The lease decides from now on.
         return bool(lease.shields and lease.shields.cover_caller) or is_cleanup_call(branch)
 
@@ -72,7 +88,7 @@ class PendingStop:
         """Look at the handler again, because one of its calls has ended or is blocked."""
         self._changed.set()
 
-    async def _stop(self) -> None:
+    async def _wait(self, stop: Callable[[], None]) -> None:
         lease, run = self._lease, self._run
         while True:
             await run.settle()
@@ -83,10 +99,10 @@ class PendingStop:
                 async with asyncio.timeout(CHECK_S):
                     await self._changed.wait()
         if not lease.is_interrupted:
-            lease.stop_unless_finished(self.reason)
+            stop()
         # The cancellation reaches the branches that the handler awaits, and must not come twice.
         await asyncio.sleep(CHECK_S)
-        for blocked in self._blocked if lease.stop_reason is not Stop.CRASH else ():
+        for blocked in () if lease.has_crashed else self._blocked:
             blocked.wake()
 
     def _must_wait(self) -> bool:

@@ -112,7 +112,7 @@ def outcome_of(
             handler raises itself, for example from a cancelled task of its own, is an ordinary failure.
     """
     if lease.pending_stop is not None:
-        lease.note_stop(lease.pending_stop.reason)
+        lease.note_stop(lease.pending_reason)
     if type(ending) is CompleteExecutionArgs and lease.phase is Phase.FINISHING and not lease.stop_reason:
         return ending
     error = ending if isinstance(ending, BaseException) else None
