@@ -80,8 +80,11 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
         return State.IDLE
     frames = frames_of(task)[-2:]
     functions = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
+    if functions[-1:] == [("asyncio.tasks", "_wait")] and _is_over(frames[-1].f_locals):
+        return State.WORK
     if (joined := _joined(frames, functions)) is not None:
-        return State.IDLE if _needs_only_own(joined, is_own) else State.WORK
+        is_idle_join = all(future.done() or _is_own_future(future, is_own) for future in joined)
+        return State.IDLE if is_idle_join else State.WORK
     if any(map(_is_anyio_lock, frames)):
         return State.LOCK
     match functions:
@@ -93,16 +96,18 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
     return State.WORK
 
 
+def _is_over(wait: Mapping[str, Any]) -> bool:
+    """Return whether the ``asyncio.wait`` with these variables returns in the loop's next iteration."""
+    needed = any if wait["return_when"] == asyncio.FIRST_COMPLETED else all
+    return needed(future.done() for future in wait["fs"])
+
+
 def _joined(frames: list[FrameType], functions: list[tuple[str, str]]) -> Iterable[Any] | None:
     """Return the futures that ``wait``, ``as_completed`` or a task group waits for, if these frames do."""
     joined: Iterable[Any] | None = None
     match functions:
         case [*_, ("asyncio.tasks", "_wait")]:
-            names = frames[-1].f_locals
-            is_over = names["return_when"] == asyncio.FIRST_COMPLETED and any(
-                one.done() for one in names["fs"]
-            )
-            joined = () if is_over else names["fs"]
+            joined = frames[-1].f_locals.get("fs")
         case [("asyncio.tasks", "_wait_for_one"), ("asyncio.queues", "get")]:
             joined = getattr(frames[-1].f_locals.get("self"), AWAITED, None)
         case [*_, ("asyncio.taskgroups" | "anyio._backends._asyncio", "__aexit__" | "_aexit")]:
@@ -192,13 +197,9 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
         return True
     if (awaited := getattr(future, "_fut_waiter", None)) is not None:
         return not awaited.done() and is_own(awaited)
-    return _needs_only_own(inner_futures(future), is_own)
-
-
-def _needs_only_own(futures: Iterable[Any], is_own: Callable[[Any], bool]) -> bool:
-    # A wait without pending futures ends in the next loop iteration, so its task is about to work.
-    pending = [future for future in futures if not future.done()]
-    return bool(pending) and all(_is_own_future(future, is_own) for future in pending)
+    # A `gather` or `shield` without pending futures resolves in the next loop iteration.
+    pending = [child for child in inner_futures(future) if not child.done()]
+    return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
 
 
 def inner_futures(future: Any) -> list[Any]:
