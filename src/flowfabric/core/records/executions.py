@@ -654,7 +654,7 @@ class Execution(Record, rename=SHORT_NAMES):
     earlier_ends: int = 0
     """How often the journal was replayed after its ``on_end`` functions had run."""
     has_shielded: bool = False
-    """Whether a shielded step has started, so that a parent's rollback waits for this execution's end."""
+    """Whether a shielded step has started or an ancestor has stopped, whose rollback waits for this."""
     needs_format_5: bool = False
     """Whether the handler has used a feature that only workers of journal format 5 or later know."""
     restart_count: int = 0

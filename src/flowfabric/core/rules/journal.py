@@ -46,7 +46,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
 lazy from flowfabric.core.rules.call_reports import report_calls
-lazy from flowfabric.core.rules.rollback.children import report_compensations
+lazy from flowfabric.core.rules.rollback.compensations import report_compensations
 lazy from flowfabric.core.rules.shared.failing import note_ended_calls, note_failed_try, note_progress
 lazy from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping
 lazy from flowfabric.core.rules.shared.locks import note_use_of_state

@@ -37,7 +37,7 @@ from flowfabric.core.rules.flows.joins import (
     follow_upstream,
     wait_for,
 )
-from flowfabric.core.rules.rollback.children import report_compensations
+from flowfabric.core.rules.rollback.compensations import report_compensations
 from flowfabric.core.rules.waiters import wake_if_any_ended
 from flowfabric.core.work import Missing, Work
 

@@ -28,7 +28,7 @@ from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
-from flowfabric.core.rules.rollback.children import report_compensations
+from flowfabric.core.rules.rollback.compensations import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.lost_steps import forget_lost_steps, unrecorded_steps
 from flowfabric.core.rules.shared.operator_log import log_action

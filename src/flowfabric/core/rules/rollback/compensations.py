@@ -31,9 +31,9 @@ from flowfabric.contracts.rollback import (
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, LifecyclePhase, TerminalOutcome
 from flowfabric.core.filters import failure_step_of
 from flowfabric.core.projection import project
-from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
+from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback, child_id
 from flowfabric.core.registry import rule
-from flowfabric.core.state import is_eligible
+from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 lazy from flowfabric.core.rules.shared.failing import clear_failing
 lazy from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, is_stopping
@@ -62,6 +62,7 @@ ROLLBACK_FAILED: Final = "rollback_failed"
 """The failure category of an execution whose rollback failed."""
 STOPPED: Final = (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
 """The outcomes that stop a handler from outside, so that its clean-up blocks have yet to run."""
+DESCENDANTS_MAX: Final = 200
 CHILDREN_FIRST: Final = Blocker(
     kind=BlockerKind.CHILDREN,
     reason=BlockingReason.WAITING_FOR_CHILDREN,
@@ -100,6 +101,8 @@ def roll_back_first(
     is_awaited = lease is not None and (lease.is_shielded or (lease.takes_task and outcome in STOPPED))
     is_expected = execution.is_opening or (execution.expects_compensation and outcome in STOPPED)
     needs_rerun = is_awaited or (is_expected and not by_holder)
+    if execution.next_child:
+        await_running_descendants(work, execution)
     if not (execution.compensations or needs_rerun or has_compensating_children(work, execution)):
         return False
     rollback = defer_end(work, execution, outcome, reason, category)
@@ -219,6 +222,57 @@ def make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
 def has_compensating_children(work: Work, execution: Execution) -> bool:
     """Return whether any unfinished descendant has compensations."""
     return execution.next_child > 0 and work.read(CompensatingChildren, execution.execution_id) is not None
+
+
+def await_running_descendants(work: Work, execution: Execution) -> None:
+    """Make an execution's end wait for those descendants whose running steps may still be undone.
+
+    Only the latest ``DESCENDANTS_MAX`` are looked at, because a claim does not tell the child's parent.
+    """
+    parents, left = [execution], DESCENDANTS_MAX
+    while parents and left:
+        parent = parents.pop(0)
+        numbers = range(max(parent.first_child, parent.next_child - left), parent.next_child)
+        left -= len(numbers)
+        ids = [child_id(parent.execution_id, parent.created_at, number) for number in numbers]
+        for child in work.read_all(Execution, ids):
+            if child is None or child.parent_id is None or is_terminal(child):
+                continue
+            parents.append(child)
+            if child.lease is not None and child.lease.takes_task and not child.has_shielded:
+                (child := work.edit(child)).has_shielded = True
+                report_compensations(work, child)
+
+
+def report_compensations(work: Work, child: Execution) -> None:
+    """Update the ``CompensatingChildren`` records of a child's ancestors. This is idempotent.
+
+    A child is tracked from the time when it may compensate until it ends, and while one of its children is.
+    A parent is not told of a child's clean-up steps, because each wait may change them.
+    """
+    if not (child.may_compensate or child.next_child or child.replay_count or child.restart_count):
+        return
+    while (link := child.parent) is not None and link.depth:
+        counts = (child.may_compensate and not is_terminal(child)) or has_compensating_children(work, child)
+        number = link.group + link.position
+        record = work.read(CompensatingChildren, link.execution_id)
+        if counts == (record is not None and record.has(number)):
+            return
+        parent = work.read(Execution, link.execution_id)
+        if parent is None or parent.removing_since is not None:
+            return
+        if child_id(parent.execution_id, parent.created_at, number) != child.execution_id:
+            # The child's parent was deleted, and another execution has reused the parent's id.
+            return
+        changed = work.edit(record or CompensatingChildren(execution_id=link.execution_id))
+        changed.mark(number, counts=counts)
+        if not changed.bits:
+            work.remove(changed)
+            continue_after_children(work, parent)
+        elif record is not None:
+            # The parent already had children with compensations, so its ancestors need no update.
+            return
+        child = work.read(Execution, link.execution_id) or parent
 
 
 def block_for_child_rollbacks(work: Work, execution: Execution) -> bool:
