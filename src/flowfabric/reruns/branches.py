@@ -119,6 +119,7 @@ class Try(CancelScope):
         outlasts_caller: whether the try goes on when the handler cancels its step, which has ``undo=``.
         is_interruptible: whether a cancellation of the run interrupts the try at once, unless it is shielded.
         is_interrupted: whether that has happened, while the rest of the handler is not cancelled yet.
+        is_queued: whether it waits for a pool process, so that its function has not begun.
         is_unrecorded: whether the try cleans up after its run has ended, as the steps inside it then do.
         shielded_task: the asyncio task of this try, if a cancellation of the run waits for it.
         open_waits: the number of waits in such a try.
@@ -128,7 +129,7 @@ class Try(CancelScope):
     """
 
     in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
-    outlasts_caller = is_interruptible = is_interrupted = is_unrecorded = False
+    outlasts_caller = is_interruptible = is_interrupted = is_queued = is_unrecorded = False
     task: asyncio.Task[Any]
     enclosing: tuple[CancelScope, ...] = ()
     shielded_task: asyncio.Task[Any] | None = None

@@ -363,10 +363,21 @@ class Tries:
         timeout_ms = self._options.timeout_ms
         is_listed_try = not self._options.omits_tries or self._try.index < TRIES_KEPT
         limit = asyncio.timeout(None if self._deadline_at is None else self._left_ms / 1_000)
+        step = self._try
+        step.is_queued = True
+
+        def on_start() -> None:
+            step.is_queued = False
+
         try:
             async with limit:
                 return await call_in_process(
-                    self._runtime, self._journal_key, function, timeout_ms, records_usage=is_listed_try
+                    self._runtime,
+                    self._journal_key,
+                    function,
+                    timeout_ms,
+                    records_usage=is_listed_try,
+                    on_start=on_start,
                 )
         except TimeoutError:
             if limit.expired():
@@ -603,6 +614,7 @@ async def call_in_process(
     *,
     is_step: bool = True,
     records_usage: bool = True,
+    on_start: Callable[[], None] = lambda: None,
 ) -> Any:
     """Run one try of a step, or a whole handler, in the worker's process pool, and record its usage."""
     leased, tracing = runtime.leased, runtime.tracing  # A handler's short call never builds the journal.
@@ -614,7 +626,7 @@ async def call_in_process(
     call = functools.partial(pool.call, function, timeout_ms, in_trace, carried, on_log, step_key=step_key)
     kinds, wait = frozenset({lease.claim.execution_kind}), lease.pool_wait or PoolWait()
     while (
-        answer := await call(wait=wait, run=lease, kinds=kinds, is_measured=records_usage)
+        answer := await call(wait=wait, run=lease, kinds=kinds, on_start=on_start, is_measured=records_usage)
     ).pause is not None:
         with wait.waiting():
             await _wait_or_hand_over(lease, answer.pause)

@@ -25,4 +25,4 @@ def is_shielded(step: Try) -> bool:
 
 def may_finish(step: Try, waited_s: float) -> bool:
     """Return whether a stop that has waited for this long still waits for an innermost try."""
-    return is_shielded(step) or (waited_s < GRACE_S and not step.is_interruptible)
+    return is_shielded(step) or (waited_s < GRACE_S and not (step.is_interruptible or step.is_queued))
