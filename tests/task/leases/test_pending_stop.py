@@ -3,11 +3,13 @@
 import asyncio
 import threading
 import time
+from contextlib import contextmanager
 
 import httpx
 import pytest
 
-from flowfabric import FlowFabric, SyncTask, Task, step
+from flowfabric import FlowFabric, SyncTask, Task, errors, step
+from flowfabric.audit import audit
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.integrations.httpx import http_client
 from flowfabric.task.base import runtime_of
@@ -15,6 +17,7 @@ from flowfabric.task.leases import grace
 from flowfabric.worker.heartbeat import Heartbeat
 from tests.support.polling import block_until, until
 from tests.support.simulations import also_served, on_each_store
+from tests.worker.computing import note_and_wait
 from tests.worker.stage import working
 
 did = []
@@ -388,3 +391,80 @@ async def test_a_run_that_is_held_back_inside_a_block_cleans_up_when_it_is_cance
     await sim.settle()
     await run.cancel()
     assert ((await run.wait()).public_state, did) == ("cancelled", ["held back", "free"])
+
+
+# Children, processes and threads
+
+
+@on_each_store
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_a_parent_ends_after_a_running_childs_step_is_undone(ff, sim, depth):
+    @ff.handler
+    async def room(task: Task):
+        await task.step(book, task)
+        await task.on_rollback("undo", did.append, "undo")
+        await task.sleep(60)
+
+    @ff.handler
+    async def hotel(task: Task):
+        await task.call(room)
+
+    @ff.handler
+    async def trip(task: Task):
+        await task.call(room if depth == 1 else hotel)
+
+    run = await cancelled(ff, trip)
+    assert did == ["book", "undo"]
+    assert not (await audit(sim.engine)).violations
+    await run.delete()
+
+
+@pytest.mark.subprocess
+async def test_a_step_that_waits_for_a_process_does_not_begin(tmp_path):
+    ff, leases, paths = FlowFabric("memory://"), [], [tmp_path / f"{name}?" for name in "abc"]
+
+    @ff.handler
+    async def job(task: Task):
+        leases.append(runtime_of(task).leased.lease)
+        await task.with_options(process=True).map(note_and_wait, list(map(str, paths)))
+
+    async with ff, working(ff, processes=1):
+        run = await ff.submit(job)
+        await until((tmp_path / "notes").exists)
+        await run.cancel()
+        await until(lambda: any(lease.pending_stop for lease in leases))
+        (tmp_path / "go").touch()
+        await run.wait()
+        assert not await interrupted(run)
+    assert (tmp_path / "notes").read_text() == "a?"
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("ending", ["cancelled", "timeout"])
+async def test_a_thread_that_hangs_inside_with_delays_no_end_and_cleans_up_later(monkeypatch, ending):
+    ff, may_end = FlowFabric("memory://"), threading.Event()
+
+    @contextmanager
+    def seat(task):
+        try:
+            yield
+        finally:
+            task.step("free", did.append, "free")
+
+    @ff.handler(timeout=0.5 if ending == "timeout" else None)
+    def job(task: SyncTask):
+        with seat(task):
+            task.step("work", lambda: did.append("work") or may_end.wait(30))
+
+    monkeypatch.setattr(grace, "GRACE_S", 0.01)
+    async with ff, working(ff):
+        run = await ff.submit(job)
+        await until(lambda: did)
+        if ending == "cancelled":
+            await run.cancel()
+        await run.wait(timeout=10)
+        assert did == ["work"]
+        may_end.set()
+        assert await until(lambda: did[1:]) == ["free"]
+        with pytest.raises(errors.ReplayNotAllowed, match="undone"):
+            await run.replay(keep_journal=True)

@@ -169,10 +169,17 @@ def is_cleanup_call(branch: Branch) -> bool:
 
 
 def has_thread_in_block(run: BranchingRun) -> bool:
-    """Return whether a thread of the handler, apart from its steps, is before or in a clean-up block."""
+    """Return whether a thread of the handler, apart from its steps, is in a block or before a ``finally``.
+
+    An open ``with`` statement does not count, because it mostly holds a file or a client.
+    """
     callers = {run.caller, *(branch.caller for branch in run.threads if not branch.is_in_step)}
-    threads = (caller for caller in callers if isinstance(caller, int))
-    return any(has_block_ahead(frame) for thread in threads for frame in frames_by_step(thread)[0])
+    return any(
+        frame.f_code.co_name in EXIT_METHODS or max(finally_lines(frame.f_code), default=0) >= frame.f_lineno
+        for thread in callers
+        if isinstance(thread, int)
+        for frame in frames_by_step(thread)[0]
+    )
 
 
 def _thread_frames(run: BranchingRun) -> Iterator[FrameType]:

@@ -5,14 +5,14 @@
   it has the variables of the interrupted work. From the first other call or failure on, they are refused,
   and the rollback's re-run makes them.
 - The steps in the blocks of a running step's own function, which no rollback calls again, are tried once
-  without a record.
+  without a record. So are those of a thread that has outlived its run.
 """
 
 import asyncio
 import sys
 import time
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, Final
 
@@ -27,12 +27,14 @@ from flowfabric.reruns.branches import Branch, BranchingRun, Member, Try, curren
 from flowfabric.reruns.calls import Call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.blocks import finally_lines, frames_of_caller, is_in_block, is_unwinding
-from flowfabric.reruns.lifetimes.cleanups import is_cleanup_call
+from flowfabric.reruns.lifetimes.cleanups import has_thread_in_block, is_cleanup_call
 from flowfabric.task.journal.cleanup_warnings import IN_STEP_IN_RACE, MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.leases.engine import LeasedEngine
-from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.leases.lease import Lease, Phase, Stop
 
-CLEANUP_POLL_S: Final = 0.01
+CLEANUP_POLL_S: Final = 0.02
+THREAD_S: Final = 0.3
+"""How long a stopped handler's thread may take to get its cancellation and begin its clean-up."""
 
 
 class Place(Enum):
@@ -52,7 +54,7 @@ class StoppedCleanup:
     """The clean-up calls of one handler that is unwinding."""
 
     _asking: asyncio.Task[Place] | None = None
-    _announcing: asyncio.Task[None] | None = None
+    _announcing: asyncio.Task[bool] | None = None
     _running = 0
 
     def __init__(self, leased: LeasedEngine, handler: Handler[..., Any] | None) -> None:
@@ -106,6 +108,8 @@ class StoppedCleanup:
                 is_cleanup_call(branch) and await self._place_inside_step(branch) is not Place.UNDER_LEASE
             )
             return Place.HERE if is_here else Place.UNDER_LEASE
+        if self._leased.lease.cleans_up_late and is_cleanup_call(branch) and await self._announce():
+            return Place.HERE
         return (
             Place.BEFORE_ROLLBACK
             if may_precede_rollback and await self.is_live(branch)
@@ -154,11 +158,14 @@ class StoppedCleanup:
 
     async def until_blocks_end(self, run: BranchingRun) -> None:
         """Wait for such steps in branches that ``asyncio.gather`` leaves, and for unwinding threads."""
-        lease = self._leased.lease
+        lease, began = self._leased.lease, time.monotonic()
         lease.keep_for_cleanup()
-        while time.monotonic() < lease.cleanup_until and (  # noqa: ASYNC110 - threads have no event
-            self._running or (lease.has_thread_in_block and run.running_threads)
-        ):
+        while (now := time.monotonic()) < lease.cleanup_until:
+            is_unwinding_thread = run.running_threads and (
+                now < began + THREAD_S or lease.has_run_blocks or has_thread_in_block(run)
+            )
+            if not (self._running or is_unwinding_thread):
+                return
             await asyncio.sleep(CLEANUP_POLL_S)
 
     async def require_own(self, call: Call, branch: Branch) -> None:
@@ -187,11 +194,7 @@ class StoppedCleanup:
         while True:
             try:
                 if (place := await self._place()) is not Place.UNDER_LEASE:
-                    with engine_code():
-                        self._announcing = self._announcing or asyncio.create_task(
-                            _announce(self._leased), name="flowfabric clean-up"
-                        )
-                    await asyncio.shield(self._announcing)
+                    await self._announce()
             except asyncio.CancelledError:
                 tasks = filter(None, (self._asking, self._announcing))
                 if branch.calling_thread is None or any(task.cancelled() for task in tasks):
@@ -199,14 +202,18 @@ class StoppedCleanup:
             else:
                 return place
 
+    async def _announce(self) -> bool:
+        """Tell the store once of unrecorded clean-up, and return False if a replay has overtaken that."""
+        if self._announcing is None:
+            with engine_code():
+                self._announcing = asyncio.create_task(_announce(self._leased), name="flowfabric clean-up")
+        return await asyncio.shield(self._announcing)
+
     async def _place(self) -> Place:
         """Return where the clean-up runs. The store is asked once for all of the handler's branches."""
         lease = self._leased.lease
         claim, reason = lease.claim, lease.stop_reason
-        policy = None if claim.policy is None else claim.policy.retry_policy
-        is_ending = lease.has_run_ended or (
-            reason is Stop.ATTEMPT_TIMEOUT and not may_retry(policy, TIMEOUT, claim.retry_count)
-        )
+        is_ending = lease.has_run_ended or is_last_timeout(lease)
         is_ordinary = not (claim.has_earlier_rules or claim.rollback or lease.is_rehearsal or lease.observer)
         if not (is_ending and is_ordinary) or reason is Stop.CRASH or lease.phase is Phase.SUSPENDED:
             return Place.UNDER_LEASE
@@ -216,9 +223,19 @@ class StoppedCleanup:
         return await asyncio.shield(self._asking)
 
 
-async def _announce(leased: LeasedEngine) -> None:
-    with suppress(errors.FlowFabricError):
+def is_last_timeout(lease: Lease) -> bool:
+    """Return whether the handler was stopped by the timeout of an attempt that no other follows."""
+    claim = lease.claim
+    policy = None if claim.policy is None else claim.policy.retry_policy
+    return lease.stop_reason is Stop.ATTEMPT_TIMEOUT and not may_retry(policy, TIMEOUT, claim.retry_count)
+
+
+async def _announce(leased: LeasedEngine) -> bool:
+    try:
         await leased.report(replace(leased.lease.stop_report(has_stopped=False), cleans_up=True))
+    except errors.FlowFabricError as error:
+        return not isinstance(error, errors.ExecutionNotActive)
+    return True
 
 
 async def _ask(leased: LeasedEngine) -> Place:

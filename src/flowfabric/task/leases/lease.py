@@ -55,7 +55,7 @@ from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.leases.progress import ProgressBuffer
 from flowfabric.task.leases.shields import Shields
 from flowfabric.task.leases.writes import WriteCount
-lazy from flowfabric.reruns.lifetimes.cleanups import has_thread_in_block, is_cleaning_up, is_cleanup_call
+lazy from flowfabric.reruns.lifetimes.cleanups import is_cleaning_up, is_cleanup_call
 lazy from flowfabric.task.leases.pending_stop import PendingStop
 lazy from flowfabric.task.leases.stay import Stay
 
@@ -225,7 +225,7 @@ class Lease:
         is_awaited: whether the store may be waiting for the report that the handler has stopped.
         has_begun_calls: whether the handler has begun a step, a wait or a child.
         has_left_calls: whether the stopped handler has left a clean-up block to the rollback.
-        has_thread_in_block: whether it had a thread in or before such a block when it was stopped.
+        cleans_up_late: whether its run ends without a thread, which must then run its blocks by itself.
         needs_rerun: see ``BeginRollbackArgs``.
     """
 
@@ -252,7 +252,7 @@ class Lease:
     pending_stop: PendingStop | None = None
     pending_reason = Stop.CANCELLED
     interrupted: frozendict[JournalKey, None] = frozendict()
-    is_awaited = has_begun_calls = has_left_calls = has_thread_in_block = False
+    is_awaited = has_begun_calls = has_left_calls = cleans_up_late = False
     needs_rerun: bool | None = None
     release: PendingRelease | None = None
     _cancelled_calls = 0
@@ -418,7 +418,6 @@ class Lease:
     def _note_running_code(self, run: BranchingRun) -> None:
         """Note the steps and clean-up blocks that a stop is about to interrupt, and cancel threads' calls."""
         self.note_interrupted(self.steps)
-        self.has_thread_in_block = bool(run.running_threads) and has_thread_in_block(run)
         if self.has_run_ended:
             if is_cleaning_up(run):
                 self.leave_to_rollback()
@@ -428,7 +427,7 @@ class Lease:
 
     def note_interrupted(self, tries: Iterable[Try]) -> None:
         """Record that a stop interrupts these tries."""
-        self.interrupted |= dict.fromkeys(one.journal_key for one in tries)
+        self.interrupted |= dict.fromkeys(one.journal_key for one in tries if not one.is_queued)
 
     def stop_after_steps(self, reason: Stop) -> bool:
         """Stop a handler whose run is ending, and return whether that first waits for its running steps."""

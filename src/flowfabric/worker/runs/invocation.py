@@ -32,6 +32,7 @@ from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
+from flowfabric.reruns.lifetimes.cleanups import has_thread_in_block
 from flowfabric.reruns.lifetimes.unwinding import AWAITED_S, end_tasks, unwinding_of
 from flowfabric.reruns.sync.threads import HandlerThread, run_in_thread
 from flowfabric.reruns.tenants import run_tenant
@@ -47,8 +48,9 @@ from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_clean
 from flowfabric.task.journal.deployment import Deployment, StepTracing
 from flowfabric.task.journal.entries import has_recorded_calls
 from flowfabric.task.journal.failures import Failure
+from flowfabric.task.journal.stopped_cleanup import is_last_timeout
 from flowfabric.task.leases.engine import LeasedEngine
-from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
+from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.task.runtime import Runtime
@@ -395,23 +397,23 @@ class Invocation:
         has_rollback = is_stopped and (lease.has_compensations or lease.has_run_ended)
         if isinstance(error, Interrupt) and not has_rollback:
             return
-        # A rollback must not start before the steps have ended, but a thread may hang.
-        threads_s = lease.claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
-        if not (lease.has_compensations or lease.has_thread_in_block):
-            threads_s = AWAITED_S if lease.phase is Phase.HANDING_OVER else 0.0
-        if lease.has_run_ended and (lease.has_thread_in_block or lease.cleanup_until):
+        if lease.cleanup_until:
             await runtime.journal.stopped_cleanup.until_blocks_end(runtime.run)
+        # A rollback must not start before the steps have ended, but a thread may hang.
         if lease.has_left_calls and lease.cleanup_until:
             threads_s = lease.cleanup_until - time.monotonic()
+        elif lease.has_compensations or (
+            lease.stop_reason is Stop.ATTEMPT_TIMEOUT and has_thread_in_block(runtime.run)
+        ):
+            threads_s = lease.claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
+        else:
+            threads_s = AWAITED_S if lease.phase is Phase.HANDING_OVER else 0.0
         lease.finish()
         if lease.is_continued_later:
             unwinding_of(runtime.run).is_handler_over = True
         await runtime.run.end(threads_s=threads_s)
-        lease.is_outlived = is_stopped and bool(runtime.run.running_threads)
-        if lease.has_left_calls or (lease.has_thread_in_block and lease.is_outlived):
-            lease.needs_rerun = lease.has_begun_calls or has_recorded_calls(runtime.journal.recorded.values())
-        elif is_stopped and runtime.matcher.last_unreached(None) is not None:
-            lease.needs_rerun = None  # An earlier run may have got as far as a clean-up block.
+        if is_stopped:
+            _note_unfinished(runtime)
         if not isinstance(error, Interrupt) and runtime.has("journal"):
             step, failure = runtime.journal.origin_of(error)
             self._origin = printable_name(step), failure
@@ -471,6 +473,19 @@ class Invocation:
             state_encoding=encoding,
             state_set_after=self._state_set_after,
         )
+
+
+def _note_unfinished(runtime: Runtime) -> None:
+    """Note on the lease what a stopped handler has left to a re-run, or to a thread that is still running."""
+    lease = runtime.leased.lease
+    lease.is_outlived = bool(runtime.run.running_threads)
+    if lease.has_left_calls or (lease.is_outlived and has_thread_in_block(runtime.run)):
+        lease.needs_rerun = lease.has_begun_calls or has_recorded_calls(runtime.journal.recorded.values())
+    elif runtime.matcher.last_unreached(None) is not None:
+        lease.needs_rerun = None  # An earlier run may have got as far as a clean-up block.
+    has_rollback = lease.has_compensations or lease.needs_rerun is not False
+    is_awaited = lease.pending_stop is not None or is_last_timeout(lease)
+    lease.cleans_up_late = lease.is_outlived and is_awaited and not has_rollback
 
 
 def with_current_binding(handler: Handler[..., Any], claim: ClaimedWork) -> ClaimedWork:
