@@ -89,7 +89,7 @@ class Runtime:
             ``task.fence``.
         has_varying_result: whether an integration has returned a value that differs in a re-run.
         last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
-        last_signal: the time and the number of the last signal that code outside steps has read.
+        last_signal: the time and the number of the latest signal that code outside steps has read.
         task: a weak reference to the handler's ``Task``, if it takes one.
         ending: the value of ``task.ending``.
         next_round: the value of ``task.restart``, which the handler has to return.

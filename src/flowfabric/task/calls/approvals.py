@@ -42,7 +42,7 @@ from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
 from flowfabric.task.calls.call_questions import CallQuestion, question_about
 from flowfabric.task.calls.questions import Question, Subject, current_round
-from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
+from flowfabric.task.calls.signal_waits import note_end, note_read, place_of, waitpoint_id
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.tries import Invoke
 from flowfabric.task.decoded import keep_payload
@@ -293,6 +293,7 @@ class ApprovalWait:
                 raise error
             if (decision := self._read(call, entry)) is not None:
                 self._question.require_shown()
+                note_read(runtime, place_of(entry))
                 is_new, kind = not call.was_acted_on(entry), self._payload_type
                 answers = [
                     Answer(

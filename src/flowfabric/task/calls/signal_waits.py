@@ -138,7 +138,7 @@ async def receive_signal(
                 log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
             else:
-                return read, (read.accepted_at, entry.signals[-1].sequence)
+                return read, place_of(entry)
             wait.journal_key = first[0], wait.journal_key[1] + WAIT_ORDINAL_STRIDE
         raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // WAIT_ORDINAL_STRIDE)
 
@@ -182,7 +182,10 @@ async def suspend(
                 await runtime.begin(is_wait=True)
                 await runtime.waits.until_over(Wait(command=command))
                 await journal.read_again()
-        return (await wait.outcome(condition, waitpoints, timeout_ms, reason)).signals
+        entry = await wait.outcome(condition, waitpoints, timeout_ms, reason)
+        if entry.signals and not entry.timed_out:
+            note_read(runtime, place_of(entry))
+        return entry.signals
 
 
 async def _lasting(
@@ -213,10 +216,20 @@ def waitpoint_id(runtime: Runtime, journal_key: JournalKey, key: str) -> str:
     return str(uuid.uuid5(_WAITPOINT_IDS, f"{runtime.idempotency_key}/{journal_key}/{key}"))
 
 
+def place_of(entry: JournalEntry) -> tuple[int, int]:
+    """Return the time and the number of the latest signal that a wait has received."""
+    return max((signal.accepted_at, signal.sequence) for signal in entry.signals)
+
+
 def note_end(call: JournalCall, entry: JournalEntry) -> None:
     """Set a wait's end time from its journal entry, so that the wait can be ordered among other events."""
-    moments = [(signal.accepted_at, signal.sequence) for signal in entry.signals]
-    call.ended_at(*max(moments, default=(entry.recorded_at, AFTER_SIGNALS)))
+    call.ended_at(*(place_of(entry) if entry.signals else (entry.recorded_at, AFTER_SIGNALS)))
+
+
+def note_read(runtime: Runtime, place: tuple[int, int]) -> None:
+    """Note that the handler has read a signal, so that an older stop does not end later work."""
+    if not runtime.journal.branch().is_in_step:  # A re-run does not enter a recorded step.
+        runtime.last_signal = max(place, runtime.last_signal or place)
 
 
 class SignalWait:
