@@ -85,7 +85,7 @@ class RunState:
     async def read(self, state_type: Any) -> Any:
         """Implement ``Task.state``."""
         lock, leased = self._lock("state"), self._journal.leased
-        async with self._journal.unjournalled("state"):
+        async with self._journal.minor_call("state"):
             if self._stored is None and self.new is None:
                 self._stored = await self._load(lock)
                 self._journal.has_read_state = True
@@ -144,7 +144,7 @@ class RunState:
                 field="set_state",
             )
         encoded = (None, None) if value is None else self._encode(value)
-        async with self._journal.unjournalled("set_state"):
+        async with self._journal.minor_call("set_state"):
             self._journal.require_unstopped(self._journal.branch())
         if self.new is None and self._journal.ordinals:
             self.set_after = call_digest((next(reversed(self._journal.ordinals)), 0))

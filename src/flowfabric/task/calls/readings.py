@@ -15,7 +15,7 @@ from flowfabric.task.runtime import Runtime
 
 async def now(runtime: Runtime) -> int:
     """Implement ``Task.now``."""
-    async with runtime.journal.unjournalled("now") as call:
+    async with runtime.journal.minor_call("now") as call:
         now_ms: int = call.remembered(await runtime.journal.now())
         if runtime.leased.lease.precedes_retry and call.log is not None and call.log.failed_at:
             return max(
@@ -26,7 +26,7 @@ async def now(runtime: Runtime) -> int:
 
 async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
     """Implement ``Task.inputs``."""
-    async with runtime.journal.unjournalled("inputs") as call:
+    async with runtime.journal.minor_call("inputs") as call:
         journal = runtime.journal
         if runtime.last_outcome_at is None:
             times = (entry.recorded_at for entry in journal.recorded.values() if _is_outcome(journal, entry))
@@ -78,5 +78,5 @@ async def resume_signals(runtime: Runtime) -> tuple[ResumeSignal, ...]:
     observe = ObserveSignalsArgs(
         execution_id=runtime.execution_id, fence=runtime.claim.fence, attempt_index=attempt
     )
-    async with runtime.journal.unjournalled("signals"):
+    async with runtime.journal.minor_call("signals"):
         return (await runtime.leased.execute(observe)).signals

@@ -23,7 +23,7 @@ async def emit(
     """Implement ``Task.emit``."""
     frame = new_frame(runtime, frame_type, payload, correlation_id, mode)
     make_interruptible()
-    async with runtime.journal.unjournalled("emit") as call:
+    async with runtime.journal.minor_call("emit") as call:
         # A step sends its text again whenever it runs, and so the frames among that text.
         if is_inside_step() and (until_sent := before_emit.get()) is not None:
             await until_sent()
@@ -71,5 +71,5 @@ async def progress(runtime: Runtime, percent: int | None, message: str | None) -
         progress_message=message,
     )
     send = runtime.leased.report_progress_soon if is_inside_step() else runtime.leased.execute
-    async with runtime.journal.unjournalled("progress"):
+    async with runtime.journal.minor_call("progress"):
         await send(update)

@@ -360,6 +360,13 @@ class Journal(Entries):
         """
         return AddableCall(self, None, kind, is_optional=True)
 
+    def minor_call(self, kind: str) -> JournalCall:
+        """Do the same for a call that the handler itself makes, which may begin a clean-up block."""
+        if self.leased.lease.phase in _UNWINDING:
+            handled = sys.exception() or self.branch().exception
+            self._note_handled_error(kind, handled, is_report=True, survives_stop=False)
+        return self.unjournalled(kind)
+
     async def begin(self, *, is_wait: bool = False) -> None:
         """Wait until the current call is allowed to perform its side effect or to start waiting.
 
