@@ -1,7 +1,7 @@
 """A re-run emits no frame again before a recorded call, and leaves out no frame that was never stored."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -9,6 +9,7 @@ from flowfabric import SyncTask, Task
 from flowfabric.contracts import SummaryMode
 from flowfabric.errors import FlowFabricError, RunCancelled, RunFailed
 from flowfabric.reruns.branches import current_tries
+from flowfabric.task.base import runtime_of
 from tests.support.simulations import on, on_each_store
 
 in_both_clocks = on("memory", "distant")
@@ -192,12 +193,17 @@ async def test_a_rollback_repeats_no_frame_and_stores_those_of_its_compensations
         await task.step("hold", int)
         await task.on_rollback("release", task.emit, "released")
         await pages(task, "b")
-        await task.step("send", failing())
+        await task.emit("sending")
+        try:
+            await task.step("send", failing())
+        except ConnectionError:
+            await task.emit("failed")
+            raise
 
     run = await ff.submit(book)
     with pytest.raises(RunFailed):
         await run.result()
-    assert await frames(run) == ["a", "b", "released"]
+    assert await frames(run) == ["a", "b", "sending", "failed", "released"]
 
 
 @in_both_clocks
@@ -238,6 +244,86 @@ async def test_each_branch_emits_its_frames_once(ff, sim, group):
     await sim.advance(600)
     await run.signal("go")
     assert sorted(await frames(run)) == sorted(["begin", *"abc", "listening", "heard", "z"])
+
+
+@in_both_clocks
+@pytest.mark.parametrize("wait", ["sleep", "approval", "nested"])
+async def test_a_frame_before_asyncio_tasks_that_begin_with_a_wait_is_stored_once(ff, sim, wait):
+    @ff.handler(resident=False)
+    async def book(task: Task):
+        async def chapter(name):
+            if wait == "nested":
+                await asyncio.create_task(pages(task, name))
+            else:
+                await (task.sleep(60) if wait == "sleep" else task.wait_for_approval(name))
+
+        await task.emit("begin")
+        await asyncio.gather(chapter("a"), chapter("b"))
+
+    run = await ff.submit(book)
+    for name in "ab" if wait == "approval" else "":
+        await sim.settle()
+        await run.approve(name, by="ada")
+    assert (await frames(run)).count("begin") == 1
+
+
+@in_both_clocks
+async def test_a_task_that_was_created_before_a_frame_does_not_hide_it(ff, sim, monkeypatch):
+    admitted, crashes, recorded = None, [sim.crash], asyncio.Event()
+
+    @asynccontextmanager
+    async def crash_first(self):
+        if crashes:
+            await recorded.wait()
+            await crashes.pop()()
+        async with admitted(self):
+            yield
+
+    @ff.handler
+    async def book(task: Task):
+        nonlocal admitted
+        if admitted is None:
+            kind = type(runtime_of(task).frames)
+            admitted = kind.admitted
+            monkeypatch.setattr(kind, "admitted", crash_first)
+
+        async def look_up():
+            await task.step("look up", int)
+            recorded.set()
+
+        beside = asyncio.create_task(look_up())
+        await task.emit("a")
+        await beside
+
+    assert (await frames(await ff.submit(book)), crashes) == (["a"], [])
+
+
+@in_both_clocks
+@pytest.mark.parametrize("is_answered", [False, True])
+@pytest.mark.parametrize("first", ["emit", "progress", "now"])
+async def test_a_clean_up_block_that_begins_with_an_unrecorded_call_runs_whole(ff, sim, is_answered, first):
+    released = []
+
+    @ff.handler(resident=False)
+    async def book(task: Task):
+        await task.step("hold", int)
+        try:
+            await task.emit("waiting")
+            await task.wait_for_signal("go")
+        finally:
+            if first != "emit":
+                await (task.progress(100) if first == "progress" else task.now())
+            await task.emit("closing")
+            await task.step("release", released.append, True)
+
+    run = await ff.submit(book)
+    await sim.settle()
+    await ff.pause_lane("default")
+    if is_answered:
+        await run.signal("go")
+    await run.cancel()
+    await ff.resume_lane("default")
+    assert (await frames(run), released) == (["waiting", "closing"], [True])
 
 
 @in_both_clocks

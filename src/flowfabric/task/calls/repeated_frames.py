@@ -1,7 +1,8 @@
 """Recognising the frames that an earlier run has stored.
 
 Frames have no journal entries. But ``Task.emit`` returns only when its frame is stored, so any later entry of
-the same branch proves that it was. In doubt, a frame is sent again.
+the same branch proves that it was, as does one of an asyncio task that the branch creates afterwards. In
+doubt, a frame is sent again.
 """
 
 import sys
@@ -23,10 +24,12 @@ from flowfabric.task.runtime import Runtime
 def is_stored(runtime: Runtime, call: JournalCall, frame: AppendFrameArgs) -> bool:
     """Return whether an earlier run has stored the frame of a call of ``Task.emit``."""
     journal, claim, branch, guard = runtime.journal, runtime.claim, call.branch, runtime.matcher.guard
-    if not (branch.is_calling and branch.gate and branch.gate.is_replaying):
-        return False
     if len(frame.payload) > FRAME_BYTES_MAX:
         return False  # The handler must get the same refusal again.
+    if journal.compensations.replaying() and not (journal.cleanup and journal.cleanup.is_cleanup(branch)):
+        return True  # A rollback's re-run only repeats what has happened.
+    if not (branch.is_calling and branch.gate and branch.gate.is_replaying):
+        return False
     if journal.has_read_run_state and (guard.varies_in_attempt or not claim.resumed):
         return False
     # A summary belongs to one attempt, and a step that starts again may have other output.
@@ -50,4 +53,4 @@ def is_stored(runtime: Runtime, call: JournalCall, frame: AppendFrameArgs) -> bo
         is_copied = FORKED_FROM_TAG in claim.tags and entry.recorded_at <= claim.created_at
         return entry.input_revision == claim.input_revision and not is_copied
 
-    return any(map(is_proof, guard.entries_ahead(branch.path)))
+    return any(map(is_proof, guard.entries_ahead(branch.path, branch.gate)))

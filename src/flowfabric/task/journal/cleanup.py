@@ -121,6 +121,10 @@ class RollbackCleanup:
         gate.timers.fires_timeouts = False
         self._gates.append(gate)
 
+    def is_cleanup(self, branch: Branch) -> bool:
+        """Return whether the calling code, which runs in this branch, is clean-up."""
+        return self._site_of(branch) is not None
+
     def is_begun_in_block(self, task: asyncio.Task[Any]) -> bool:
         """Return whether clean-up code has started an asyncio task."""
         return self._run.own_branches().get(task) in self._begun_in_blocks

@@ -420,9 +420,11 @@ class JournalGuard:
         """Return whether the last recorded call of a branch, or of it and those inside it, is unreached."""
         return not all(map(self._is_reached, self._last_calls.get((path, with_nested), ())))
 
-    def entries_ahead(self, path: str) -> list[JournalEntry]:
-        """Return the entries of the last call that a branch has begun, unless this run has reached it."""
-        return [entry for entry in self._last_begun.get(path, ()) if not self._is_reached(entry)]
+    def entries_ahead(self, path: str, gate: Gate) -> Iterator[JournalEntry]:
+        """Yield the unreached entries of a branch's last call, and of the tasks that it has yet to create."""
+        unbegun = (inner for task, inner in self._in_tasks.get(path, ()) if not gate.code.has_line(task))
+        for one in chain([path], unbegun):
+            yield from (entry for entry in self._last_begun.get(one, ()) if not self._is_reached(entry))
 
     def last_unreached(self, since: JournalEntry | None) -> JournalEntry | None:
         """Return the last call that a rollback has yet to reach, unless it was recorded before ``since``."""
@@ -568,6 +570,15 @@ class JournalGuard:
             path: [one for one in _latest(entries) if one.ordinal not in self.leftovers.get(one.name, ())]
             for path, entries in begun.items()
         }
+
+    @cached_property
+    def _in_tasks(self) -> dict[str, list[tuple[str, str]]]:
+        """For each branch, the path of each of its asyncio tasks with each path in it that has calls."""
+        paths = defaultdict(list)
+        for path in self._last_begun:
+            for task in filter(roles.is_task_path, roles.enclosing_paths(path)):
+                paths[_parent_of(task)].append((task, path))
+        return paths
 
     @cached_property
     def _rollback_calls(self) -> list[JournalEntry]:
