@@ -77,6 +77,12 @@ class Integration:
         """
         return LibraryStep(self._runtime, name, alike)
 
+    async def optional_step(self, name: str, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run a step that a re-run may omit, and that waits for no budget."""
+        journal_key = self._runtime.journal.next_key(name)
+        call = self._runtime.journal.call(journal_key, is_optional=True)
+        await run_step(self._runtime, journal_key, functools.partial(function), call=call)
+
     async def variant(
         self, name: str, *, alike: str, traits: Traits, is_account: Callable[[str], bool], has_effect: bool
     ) -> Variant:

@@ -1,12 +1,15 @@
-"""An agent that a handler runs with the agent's own methods is recorded like one under ``run_agent``."""
+"""An agent's own methods are recorded like ``run_agent`` between steps, and are plain calls inside one."""
 
 import asyncio
 
 import pytest
-from pydantic_ai import DeferredToolRequests
+from pydantic_ai import Agent, DeferredToolRequests, FunctionToolset
+from pydantic_ai.messages import ModelResponse, TextPart
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.test import TestModel
 
 from flowfabric import SyncTask, Task, errors, step
-from flowfabric.integrations.pydantic_ai import run_agent
+from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from tests.integrations.agents.scripted import places, scripted
 from tests.support.simulations import also_served
 
@@ -104,7 +107,7 @@ async def test_a_sync_handler_records_its_agent(ff, sim, ask):
 
 
 @pytest.mark.parametrize("is_sync", [False, True])
-async def test_a_retried_step_repeats_no_call_of_its_agent(ff, sim, is_sync):
+async def test_a_retried_step_runs_its_agent_again(ff, sim, is_sync):
     agent, answers = scripted(calls := [], ["price a"]), []
 
     def fail_once(answer):
@@ -125,7 +128,50 @@ async def test_a_retried_step_repeats_no_call_of_its_agent(ff, sim, is_sync):
     async def work(task: Task) -> str:
         return await task.step(ask_in_thread if is_sync else ask)
 
-    assert (await (await ff.submit(work)).result(), answers, calls) == ("A", ["A", "A"], ONCE)
+    assert (await (await ff.submit(work)).result(), answers, calls) == ("A", ["A", "A"], ONCE * 2)
+
+
+async def test_a_step_that_a_crash_has_interrupted_gets_the_answers_to_its_new_prompts(ff, sim):
+    tickets, labels, crashes = ["a", "b", "c"], {}, [sim.crash]
+
+    async def respond(messages, _info):
+        if (ticket := messages[0].parts[0].content) == "c" and crashes:
+            await crashes.pop()()
+        return ModelResponse([TextPart(ticket.upper())])
+
+    agent = Agent(FunctionModel(respond), name="agent", capabilities=[FlowFabricDurability()])
+
+    @step
+    async def label_open_tickets() -> None:
+        while tickets:
+            labels[tickets[0]] = (await agent.run(tickets[0])).output
+            del tickets[0]
+
+    @ff.handler
+    async def work(task: Task) -> None:
+        await label_open_tickets()
+
+    await (await ff.submit(work)).result()
+    assert labels == {"a": "A", "b": "B", "c": "C"}
+
+
+async def test_inside_a_step_a_run_takes_any_model_and_toolset(ff, sim):
+    agent = scripted([])
+
+    def extra() -> int:
+        return 7
+
+    @step
+    async def ask() -> str:
+        model = TestModel(call_tools=["extra"])
+        return (await agent.run("go", model=model, toolsets=[FunctionToolset([extra])])).output
+
+    @ff.handler
+    async def work(task: Task) -> str:
+        return await ask()
+
+    run = await ff.submit(work)
+    assert (await run.result(), await places(sim, run)) == ('{"extra":7}', {"ask #0"})
 
 
 @pytest.mark.parametrize("how", ["stream", "thread", "method"])

@@ -10,6 +10,7 @@ import pytest
 from pydantic import SecretStr
 from pydantic_ai import Agent, BinaryContent, RunContext
 from pydantic_ai.messages import (
+    INTERRUPTED_TOOL_RETURN_CONTENT,
     CustomEvent,
     FunctionToolResultEvent,
     ModelResponseRejectedEvent,
@@ -22,6 +23,7 @@ from flowfabric import FlowFabric, SyncTask, Task, sync
 from flowfabric.codec import Encrypt, Offload, Undecodable
 from flowfabric.errors import InvalidEventCursor, InvalidInput, RunFailed
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, agent_events, emit_events, run_agent
+from flowfabric.integrations.pydantic_ai.control import NOT_RUN
 from flowfabric.integrations.pydantic_ai.streaming import text_of
 from flowfabric.reruns.branches import current_tries
 from flowfabric.stores.memory import MemoryStore
@@ -311,6 +313,68 @@ async def test_a_call_that_a_stop_has_left_without_a_result_is_reported_as_inter
                 await run_agent(task, agent_of(LOOK_UP, result=stop), "go")
 
     assert [part.outcome for part in results_in(await events_of(await ff.submit(answer)))] == ["interrupted"]
+
+
+def story_of(events):
+    return [one.part.content for one in events if isinstance(one, FunctionToolResultEvent) or text_of(one)]
+
+
+@pytest.mark.parametrize("how", ["capability", "option", "direct"])
+async def test_a_tool_that_finishes_beside_a_failing_one_is_reported_when_the_turn_ends(ff, sim, how):
+    calls = [*call("price", '{"item":"a"}'), *call("login", '{"pin":"hunter2"}', index=2)]
+    options = {"event_stream_handler": emit_events} if how == "option" else {}
+    failed = asyncio.Event()
+
+    async def price(_item):
+        failed.set()
+        await cut()
+
+    agent = agent_of(calls, ["Next."], handler=None if options else emit_events, result=price)
+
+    @agent.tool_plain
+    async def login(pin: SecretStr):
+        await failed.wait()
+        await asyncio.sleep(0.05)
+        return {"pin": pin.get_secret_value()}
+
+    @ff.handler
+    async def answer(task: Task):
+        with suppress(ConnectionError):
+            await (agent.run("go") if how == "direct" else run_agent(task, agent, "go", **options))
+        await task.sleep(60)
+        await run_agent(task, agent, "go", **options)
+
+    story = story_of(await events_of(await ff.submit(answer)))
+    assert story == [{"pin": "***"}, "Next.", INTERRUPTED_TOOL_RETURN_CONTENT]
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_a_withdrawn_approval_has_the_historys_result_before_the_next_turn(ff, sim, is_retried):
+    failures = [ConnectionError("down")] * is_retried
+
+    async def price(item):
+        await asyncio.sleep(0.05 if item == "b" else 0)
+        if item == "a" and failures:
+            raise failures.pop()
+        return item
+
+    calls = [*call("price", '{"item":"a"}'), *call("price", '{"item":"b"}', index=2)]
+    again = [*call("refund", "{}"), *call("price", '{"item":"c"}', index=2)]
+    agent = agent_of(calls, again, ["Next."], result=price)
+    agent.tool_plain(name="refund", requires_approval=True)(lambda: None)
+
+    @ff.handler(retries=1)
+    async def chat(task: Task):
+        with suppress(pydantic_ai.RunCancelled):
+            await run_agent(task, agent, "go", stop="stop")
+        await task.sleep(60)
+        await run_agent(task, agent, "go")
+
+    run = await ff.submit(chat)
+    await sim.advance(600)
+    await run.signal("stop")
+    story = story_of(await events_of(run))
+    assert (sorted(story[:2]), story[2:]) == (["a", "b"], ["c", NOT_RUN, "Next."])
 
 
 async def test_a_cancelled_runs_stream_ends_as_an_aborted_one(ff, caplog):

@@ -1,17 +1,20 @@
 """A stop ends an agent's turn with its history, and steering reaches the model once."""
 
 import asyncio
+import uuid
 from contextvars import Context
 from functools import partial
 
 import pytest
-from pydantic_ai import RunCancelled, capture_run_messages
-from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, RetryOnModelErrors
+from pydantic_ai import RunCancelled, UsageLimitExceeded, UsageLimits, capture_run_messages
+from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ProcessHistory, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelAPIError
 from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
 from flowfabric import SyncTask, Task, Template, errors
+from flowfabric.contracts.conditions import ByName, Single
+from flowfabric.contracts.suspensions import FreshWaitpoint
 from flowfabric.integrations.pydantic_ai import resolve_external_event, run_agent
 from flowfabric.testing import crash_at_each_step
 from tests.integrations.agents.chats import Chat, lines
@@ -369,6 +372,30 @@ async def test_a_late_stop_is_discarded_after_a_restart(ff, sim):
     assert await chat.run.result() == ["one", "done", "two", "done", "do refund", "refund: not run"]
 
 
+@pytest.mark.parametrize("how", ["approval", "call", "suspend"])
+async def test_a_late_stop_is_discarded_after_any_wait_that_reads_a_signal(ff, sim, how):
+    chat = Chat(ff)
+
+    def carry_out() -> None:
+        pass
+
+    @ff.handler
+    async def turns(task: Task) -> list[str]:
+        history = await chat.turn(task, "one", [])
+        if how == "suspend":
+            waitpoint = FreshWaitpoint(waitpoint_id=str(uuid.uuid4()), waitpoint_key="go")
+            await task.suspend(Single(waitpoint_key="go", matcher=ByName(name="go")), [waitpoint])
+        else:
+            await (task.approve_call(carry_out, {}) if how == "call" else task.wait_for_approval("carry_out"))
+        return lines(await chat.turn(task, "two", history))
+
+    run = await ff.submit(turns)
+    await sim.settle()
+    await run.signal("stop")
+    await (run.signal("go") if how == "suspend" else run.approve("carry_out", by="ada"))
+    assert await run.result() == ["one", "done", "two", "done"]
+
+
 # Steering
 
 
@@ -431,6 +458,35 @@ async def test_steering_that_was_read_before_a_stop_is_in_the_history(ff, sim):
     await chat.reach("listing")
     await chat.send("stop")
     assert await chat.finish(sim) == ["do refund look", "look: ok", "refund: ok", "more"]
+
+
+@pytest.mark.parametrize("cause", ["limit", "processor", "toolset"])
+async def test_steering_that_was_read_before_a_failure_is_in_the_captured_history(ff, sim, cause):
+    async def process(messages):
+        if cause == "processor" and lines(messages)[-1] == "b":
+            raise ConnectionError
+        return messages
+
+    async def tools(ctx):
+        if cause == "toolset" and chat.calls and ctx.prompt == "do refund":
+            raise ConnectionError
+        return FunctionToolset()
+
+    chat = Chat(ff, capabilities=[ProcessHistory(process)], toolsets=[DynamicToolset(tools, id="more")])
+
+    @ff.handler
+    async def turns(task: Task) -> list[str]:
+        usage_limits = UsageLimits(request_limit=1 if cause == "limit" else 9)
+        with capture_run_messages() as so_far, pytest.raises((UsageLimitExceeded, ConnectionError)):
+            await chat.turn(task, "do refund", [], usage_limits=usage_limits)
+        await task.sleep(60)
+        return lines(await chat.turn(task, "go on", so_far))
+
+    chat.run = await ff.submit(turns)
+    await sim.settle()
+    await chat.send("a", "b")
+    await chat.run.approve("refund", by="ada")
+    assert await chat.run.result() == ["do refund", "refund: ok", "a", "b", "go on", "done"]
 
 
 async def test_steering_works_without_a_stop_and_skips_a_signal_that_is_no_text(ff, sim):

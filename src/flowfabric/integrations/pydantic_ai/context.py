@@ -13,7 +13,7 @@ tasks change between versions of Pydantic AI, so they do not appear in journal n
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from pydantic_ai import RunContext
@@ -31,10 +31,11 @@ END_SUFFIX: Final = "__end"
 
 @dataclass(frozen=True, kw_only=True)
 class AgentContext:
-    """The arguments of ``run_agent``. An agent that is called from a tool inherits them.
+    """The arguments of a recorded agent run. An agent that is called from a tool inherits them.
 
     Attributes:
-        output_type: the ``output_type`` passed to ``run_agent``, if any.
+        options: the keyword arguments of ``Agent.run``.
+        calling_tools: by their ids, the agent runs that are calling tools and use ``emit_events``.
         tool_call: the agent run id and tool call id of the current tool call branch.
         is_in_step: whether the current code runs inside a step that the agent has started, such as a tool
             call.
@@ -45,7 +46,8 @@ class AgentContext:
     task: Task
     reserve_tokens: int | None
     approval: Mapping[str, Any]
-    output_type: Any = None
+    options: Mapping[str, Any]
+    calling_tools: dict[str | None, RunContext[Any]] = field(default_factory=dict)
     tool_call: tuple[str | None, str | None] | None = None
     is_in_step: bool = False
     control: Control | None = None
@@ -72,7 +74,7 @@ _context: Final[ContextVar[AgentContext | None]] = ContextVar("flowfabric_agent"
 
 
 def find_context() -> AgentContext | None:
-    """Return the current agent context, or None outside ``run_agent``.
+    """Return the current agent context, or None outside a recorded agent run.
 
     The result is also None in another thread's event loop, from which the handler's ``Task`` cannot be used.
     """
@@ -81,7 +83,7 @@ def find_context() -> AgentContext | None:
 
 
 def current_context() -> AgentContext:
-    """Return the current context. The caller must be running inside ``run_agent``."""
+    """Return the current context. The caller must be running inside a recorded agent run."""
     context = _context.get()
     assert context is not None
     return context

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, NoReturn, cast
 
 from pydantic_ai import AgentRunResult, RunCancelled, RunContext
+from pydantic_ai._utils import abandon_threads_on_cancel  # A sync tool would otherwise be awaited whole.
 from pydantic_ai.exceptions import ToolFailedError
 from pydantic_ai.messages import (
     ModelMessage,
@@ -20,7 +21,6 @@ from pydantic_ai.messages import (
     ToolCallPart,
     ToolReturnPart,
 )
-lazy from pydantic_ai._utils import abandon_threads_on_cancel  # A sync tool would otherwise be awaited whole.
 
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.steps import INTERRUPTED_STEP_SUFFIX, SIGNALS_STEP_SUFFIX
@@ -75,6 +75,9 @@ class Control:
                 if stopped.conversation is not None:
                     stopped.conversation.messages = list(stopped.all_messages())
             raise
+        finally:
+            if self._ctx is not None:  # `capture_run_messages` has this list.
+                self._ctx.messages.extend(self._undelivered())
 
     # Hooks
 
@@ -86,6 +89,7 @@ class Control:
         """Receive a stop that is waiting, or else give the model the messages that are."""
         if not self._is_own(ctx):
             return
+        self._ctx = ctx  # The run's first context has another list of messages.
         while await self._checkpoint(self._steer):
             assert self._steer is not None
             if text := await self._stop.take_text(self._steer):
@@ -203,9 +207,12 @@ class Control:
         answer = self._partial_answer
         if answer and (parts := [part for part in answer.parts if not isinstance(part, ToolCallPart)]):
             messages.append(replace(answer, parts=parts))
-        for pending in (self._ctx and self._ctx.pending_messages) or ():
-            if pending.enqueue_id in self._steering:
-                messages += pending.messages
+        messages += self._undelivered()
+
+    def _undelivered(self) -> list[ModelMessage]:
+        """Return the steering that was read for a request that the run has not reached."""
+        queue = (self._ctx and self._ctx.pending_messages) or ()
+        return [message for one in queue if one.enqueue_id in self._steering for message in one.messages]
 
 
 def _interrupted(call: ToolCallPart, *, is_unrun: bool) -> ToolReturnPart:

@@ -12,9 +12,11 @@ from typing import Any, Final, Self
 from pydantic_ai import (
     Agent,
     AgentRunResult,
+    CallToolsNode,
     DeferredToolRequests,
     DeferredToolResults,
     ModelRequestNode,
+    RunCancelled,
     RunContext,
 )
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
@@ -48,6 +50,7 @@ from flowfabric.integrations.pydantic_ai.context import (
 )
 from flowfabric.integrations.pydantic_ai.control import Control
 from flowfabric.integrations.pydantic_ai.entry_points import record_direct_runs, recording_agent
+from flowfabric.integrations.pydantic_ai.events import emit_events, emit_last_results
 from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
 from flowfabric.integrations.pydantic_ai.output import needs_step, process_in_step
 from flowfabric.integrations.pydantic_ai.steps import StepBackend, is_interrupted
@@ -113,13 +116,16 @@ async def run_agent[T](
         task=task,
         reserve_tokens=reserve_tokens,
         approval=approval or {},
-        output_type=options.get("output_type"),
+        options=options,
         control=None if stop is None and steer is None else Control(task, durability.name, stop, steer),
     )
     with recording_agent(context):
         work = partial(agent.run, prompt, **options)
-        result: AgentRunResult[T] = await (work() if context.control is None else context.control.run(work))
-        return result
+        try:
+            return await (work() if context.control is None else context.control.run(work))
+        except RunCancelled as stopped:
+            await emit_last_results(stopped.run_id, stopped.all_messages())
+            raise
 
 
 class FlowFabricDurability(BaseDurabilityCapability[Any]):
@@ -162,7 +168,11 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
                 if context.has_old_names:
                     stack.enter_context(Agent.parallel_tool_call_execution_mode("sequential"))
                     stack.enter_context(agent_branch("run" if context.is_in_step else ""))
-            result = await super().wrap_run(ctx, handler=handler)
+            try:
+                result = await super().wrap_run(ctx, handler=handler)
+            except Exception:
+                await emit_last_results(ctx.run_id)
+                raise
             # An output tool's call has a step of its own, but the last response's other calls may have none.
             if context is not None and len(result.response.tool_calls) > bool(result._output_tool_name):
                 await stoppable(partial(record_end, self.name), may_skip=True)
@@ -171,10 +181,15 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
             return result
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: AgentNode[Any]) -> AgentNode[Any]:
-        """Read the signals that stop and steer the agent, before the history of a request is processed."""
-        context = find_context()
-        if context is not None and context.control is not None and isinstance(node, ModelRequestNode):
-            await context.control.before_request(ctx)
+        """Read the signals that stop and steer the agent before a request, and note when it calls tools."""
+        if (context := find_context()) is not None:
+            of_run = None if context.is_in_step else context.options.get("event_stream_handler")
+            if isinstance(node, CallToolsNode) and emit_events in (self._event_stream_handler, of_run):
+                context.calling_tools[ctx.run_id] = ctx
+            else:
+                context.calling_tools.pop(ctx.run_id, None)
+            if context.control is not None and isinstance(node, ModelRequestNode):
+                await context.control.before_request(ctx)
         return await super().before_node_run(ctx, node=node)
 
     async def wrap_tool_execute(

@@ -1,4 +1,4 @@
-"""Recording an agent that a handler runs with the agent's own methods, such as ``run`` and ``run_stream``.
+"""Recording an agent that a handler runs between steps with its own methods, such as ``run_stream``.
 
 Every such method ends in ``run`` or ``iter``. A capability's hooks come too late to name the run's asyncio
 tasks, or to move it to the worker's event loop, so the agent's instance gets wrappers of these two.
@@ -33,12 +33,12 @@ def record_direct_runs(agent: AbstractAgent[Any, Any], is_durable: Callable[[], 
     kind = type(agent)
 
     def context_for(options: dict[str, Any], *, is_stream: bool) -> AgentContext | None:
-        if find_context() is not None or (task := running_task()) is None or not is_durable():
+        # A step that runs again may have other prompts, to which recorded answers would not belong.
+        if is_inside_step() or find_context() is not None:
+            return None
+        if (task := running_task()) is None or not is_durable():
             return None
         run = Integration(task)
-        # A recorded stream arrives only when it is complete, and the step around it is recorded anyway.
-        if is_inside_step() and (is_stream or not run.is_in_order):
-            return None
         if not run.is_in_order or (is_stream and not run.is_in_loop):
             error = TypeError(
                 f"The agent {agent.name!r} cannot be recorded here, so a re-run would repeat its tool calls. "
@@ -46,9 +46,7 @@ def record_direct_runs(agent: AbstractAgent[Any, Any], is_durable: Callable[[], 
             )
             mark_final(error)
             raise error
-        return AgentContext(
-            task=task, reserve_tokens=None, approval={}, output_type=options.get("output_type")
-        )
+        return AgentContext(task=task, reserve_tokens=None, approval={}, options=options)
 
     @functools.wraps(agent.run)
     async def run(*arguments: Any, **options: Any) -> Any:

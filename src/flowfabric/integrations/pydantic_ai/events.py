@@ -9,7 +9,7 @@ or ``_FAILED``. A series that was cut off has no last line.
 
 import base64
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -76,11 +76,7 @@ async def emit_events(context: RunContext[Any], events: AsyncIterable[AgentStrea
 
     # The handler of a single run is called outside steps, again in every re-run, and with whole responses.
     async def write_in_step(*series: AgentStreamEvent) -> None:
-        async def listed() -> AsyncIterator[AgentStreamEvent]:
-            for event in series:
-                yield event
-
-        await task.step(f"run{STREAM_STEP_SUFFIX}", lambda: _write_series(task, masks, listed()))
+        await task.step(f"run{STREAM_STEP_SUFFIX}", lambda: _write_series(task, masks, _listed(series)))
 
     response: list[AgentStreamEvent] = []
     async for event in events:
@@ -93,6 +89,27 @@ async def emit_events(context: RunContext[Any], events: AsyncIterable[AgentStrea
         await write_in_step(event)
     if response:
         await write_in_step(*response)
+
+
+async def emit_last_results(run_id: str | None, history: list[messages.ModelMessage] | None = None) -> None:
+    """Store the tool results of a run that has ended among its tool calls. Some of them have had no event."""
+    if (agent := find_context()) is None or (context := agent.calling_tools.pop(run_id, None)) is None:
+        return
+    history = history or context.messages
+    last = max((at for at, message in enumerate(history) if message.kind == "response"), default=len(history))
+    parts = [part for request in history[last + 1 :] for part in request.parts]
+    results = [messages.FunctionToolResultEvent(one) for one in parts if one.part_kind == "tool-return"]
+    if results:
+        # A retry may end after another response, so the step's name identifies this one.
+        await Integration(agent.task).optional_step(
+            f"{results[0].tool_call_id} {context.run_step}{STREAM_STEP_SUFFIX}",
+            lambda: _write_series(agent.task, EventMasks(context), _listed(results)),
+        )
+
+
+async def _listed(events: Iterable[AgentStreamEvent]) -> AsyncIterator[AgentStreamEvent]:
+    for event in events:
+        yield event
 
 
 async def _write_series(task: Task, masks: EventMasks, events: AsyncIterable[AgentStreamEvent]) -> None:
@@ -250,6 +267,8 @@ class _Reader:
         self._shown: dict[str, _Series] = {}
         """The series of each step from which the caller has events."""
         self._unanswered: dict[str, messages.ToolCallPart] = {}
+        self._answered: set[str] = set()
+        """The ids of the calls whose results are shown, which ``emit_last_results`` or a retry may repeat."""
 
     def add(self, fields: dict[str, str], attempt_index: int) -> None:
         """Read a frame."""
@@ -338,9 +357,14 @@ class _Reader:
             series.shown += 1
             self._shown[series.step_key] = series
             match event:
-                case messages.FunctionToolCallEvent():
+                case PartEndEvent(part=messages.ToolCallPart() as call):
+                    self._answered.discard(call.tool_call_id)  # Some models use an id again.
+                case messages.FunctionToolCallEvent() if event.tool_call_id not in self._answered:
                     self._unanswered[event.tool_call_id] = event.part
-                case messages.FunctionToolResultEvent():
+                case messages.ToolResultEvent() if event.tool_call_id in self._answered:
+                    continue
+                case messages.ToolResultEvent():
+                    self._answered.add(event.tool_call_id)
                     self._unanswered.pop(event.tool_call_id, None)
                 case messages.DeferredToolRequestsEvent():
                     for call in event.requests.calls:  # The agent's caller may answer these.

@@ -156,7 +156,8 @@ def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:
     """
     kind: Any = output.output_type
     if output.has_function or kind is None:
-        declared = list(_choices([current_context().output_type, getattr(ctx.agent, "output_type", None)]))
+        of_run = current_context().options.get("output_type")
+        declared = list(_choices([of_run, getattr(ctx.agent, "output_type", None)]))
         named = [
             choice for choice in declared if isroutine(choice) and choice.__name__ == output.function_name
         ]

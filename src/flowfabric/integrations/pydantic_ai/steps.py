@@ -77,7 +77,7 @@ _PAID_TOOLS: Final = (
     "pydantic_ai.common_tools.x_search",
 )
 """The modules of Pydantic AI's own tools that ask a model."""
-_REMEDY: Final = "Give run_agent a reserve_tokens=."
+_REMEDY: Final = "Run the agent with run_agent, and give that a reserve_tokens=."
 _ADDED_USAGE: Final = "flowfabric_usage"
 """The key that marks a recorded result as wrapped, together with the usage that its step has added."""
 
