@@ -62,6 +62,8 @@ from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.integration import Integration, beside_paid_calls
 
+type Node = AgentNode[Any]  # `AgentNode` is a string, so `inspect.signature` must not evaluate this.
+
 _running_calls: Final[ContextVar[list[Join]]] = ContextVar("flowfabric_tool_calls")
 """The tool calls in progress in the current agent run."""
 
@@ -180,7 +182,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
                 context.control.after_run(ctx)
             return result
 
-    async def before_node_run(self, ctx: RunContext[Any], *, node: AgentNode[Any]) -> AgentNode[Any]:
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Node) -> Node:
         """Read the signals that stop and steer the agent before a request, and note when it calls tools."""
         if (context := find_context()) is not None:
             of_run = None if context.is_in_step else context.options.get("event_stream_handler")
