@@ -20,12 +20,11 @@ ADDITIONS = {
 }
 
 
-async def stop_here(task):
+async def stop_here(ff, task):
     """Cancel the run between two calls. The rollback's re-run goes on to the next one."""
     if runtime_of(task).claim.rollback is None:
         cancel = CancelExecutionArgs(execution_id=task.execution_id, reason="")
-        engine = runtime_of(task).leased.engine
-        await asyncio.create_task(engine.execute(cancel), context=Context())
+        await asyncio.create_task(ff.engine.execute(cancel), context=Context())
         await asyncio.Future()
 
 
@@ -122,7 +121,7 @@ async def test_a_rollback_that_has_reached_all_records_stops_at_a_new_note():
     async def order(task: Task):
         await task.on_rollback("refund", done.append, "refund")
         await task.step("stop", int)
-        await stop_here(task)
+        await stop_here(ff, task)
         await task.note(phase="shipping")
         await task.on_rollback("recall", done.append, "recall")
         await task.step("ship", done.append, "ship")
@@ -160,7 +159,7 @@ async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_d
             status = "paid"
             await task.with_options(backoff=60).on_rollback("refund", refund)
             await task.step("stop", int)
-            await stop_here(task)
+            await stop_here(ff, task)
             await task.note(phase="shipping")
             status = "shipping"
             await task.step("ship", done.append, "ship")
@@ -214,7 +213,7 @@ async def refunds_after_a_deployment(body, ends="cancelled"):
                 if sleeps:
                     await task.sleep(1)
                 await task.step("stop", int)
-                await stop_here(task)
+                await stop_here(ff, task)
                 await task.note(phase="shipping")
                 await task.on_rollback("recall", done.append, "recall")
                 await task.step("ship", done.append, "ship")
@@ -431,7 +430,7 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
                 await task.gather(label("removed in a member"))
                 await take_time(task, pause)
                 await task.step("pack", int)
-                await stop_here(task)
+                await stop_here(ff, task)
                 await task.note(phase="shipping")
                 phase = "shipping"
                 await task.on_rollback("recall", done.append, "recall")
@@ -470,7 +469,7 @@ async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it
             phase = "shipping"
 
         await task.step("pack", int)
-        await stop_here(task)
+        await stop_here(ff, task)
         await {"handler": lambda call: call, "member": task.gather, "task": asyncio.gather}[place](ship())
 
     view = await (await ff.submit(order)).wait()

@@ -319,7 +319,7 @@ async def test_a_report_counts_although_the_run_was_cancelled_during_the_call(si
     budget = await team()
     run = await start(lambda task: task.step("call", call, task) if in_step else call(task))
     await sim.settle()
-    assert (await run.state(), billed) == ("cancelled", ["went on"] if in_step else [])
+    assert (await run.state(), billed) == ("cancelled", ["went on"])
     assert (await counted(budget), (await cost_of(run)).own) == ((53, 0), {"tokens": 53})
 
 
