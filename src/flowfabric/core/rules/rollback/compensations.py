@@ -235,7 +235,7 @@ def await_running_descendants(work: Work, execution: Execution) -> None:
         numbers = range(max(parent.first_child, parent.next_child - left), parent.next_child)
         left -= len(numbers)
         ids = [child_id(parent.execution_id, parent.created_at, number) for number in numbers]
-        for child in work.read_all(Execution, ids):
+        for child in work.read_all(Execution, ids, unchecked=True):
             if child is None or child.parent_id is None or is_terminal(child):
                 continue
             parents.append(child)
