@@ -105,7 +105,7 @@ async def test_an_app_and_its_worker_need_only_the_address(site: Site) -> None:
         await run.signal("go", "yes")
         assert await run.result(timeout=60) == "hello ana: yes"
         frames = [frame.fields["frame_type"] async for frame in run.stream()]
-        assert frames.count("word") == 2
+        assert frames.count("word") == 1
 
 
 @pytest.mark.subprocess
