@@ -273,8 +273,8 @@ async def test_so_is_one_whose_thread_outlasts_the_handler(ff, sim, caplog, hand
     run = await ff.submit(handler)
     await until(asked.is_set)
     await run.cancel()
-    await until(lambda: "is stopped" in caplog.text)
-    await asyncio.sleep(0.01)
+    while "is stopped" not in caplog.text:
+        await asyncio.sleep(0)
     answer.set()
     assert [one.code for one in await until(lambda: sim.warnings)] == ["step_after_end"]
 

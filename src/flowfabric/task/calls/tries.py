@@ -464,7 +464,9 @@ class Tries:
     def _report_if_abandoned(self, function: Callable[[], Any]) -> Any:
         """Call a sync function in its thread, and warn if it succeeds although its run has ended."""
         own, value = self._try, function()
-        if own.has_ended and self._journal.leased.lease.has_run_ended and not inspect.isawaitable(value):
+        lease = self._journal.leased.lease
+        is_abandoned = own.has_ended or own.journal_key in lease.interrupted
+        if is_abandoned and lease.has_run_ended and not inspect.isawaitable(value):
             warn_of_late_success(self.describe())
         return value
 
