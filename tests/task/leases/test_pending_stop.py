@@ -468,3 +468,27 @@ async def test_a_thread_that_hangs_inside_with_delays_no_end_and_cleans_up_later
         assert await until(lambda: did[1:]) == ["free"]
         with pytest.raises(errors.ReplayNotAllowed, match="undone"):
             await run.replay(keep_journal=True)
+
+
+async def test_a_thread_whose_step_has_just_returned_passes_a_note_to_register(ff, sim):
+    is_packing, has_registered = threading.Event(), threading.Event()
+
+    @ff.handler
+    def trip(task: SyncTask):
+        lease = runtime_of(task).leased.lease
+
+        def hotel():
+            task.step("book", is_packing.wait, 30)
+            if lease.claim.rollback is None:
+                did.append("book")
+                block_until(lambda: lease.pending_stop)
+            task.note(is_booked=True)
+            task.on_rollback("undo", did.append, "undo")
+            has_registered.set()
+
+        task.gather(hotel, lambda: task.step("pack", lambda: is_packing.set() or has_registered.wait(3)))
+
+    run = await ff.submit(trip)
+    await until(lambda: did)
+    await run.cancel()
+    assert ((await run.wait()).public_state, did) == ("cancelled", ["book", "undo"])

@@ -416,8 +416,9 @@ class Journal(Entries):
     async def _await_stop(self, call: JournalCall) -> None:
         """Block a call while a stop waits for running steps, and apply a stop that came during ``begin``."""
         lease = self.leased.lease
-        # A note that was made before the stop may lie between a step and its registration.
-        is_report = (call.is_addable and call.branch.is_in_step) or (call.is_report and not call.follows_stop)
+        # A note may lie between a step and its registration if the stop has found it, or a running thread.
+        may_follow_step = not call.follows_stop or call.branch.calling_thread is not None
+        is_report = (call.is_addable and call.branch.is_in_step) or (call.is_report and may_follow_step)
         if (pending := lease.pending_stop) and not (is_report or pending.admits(call.branch)):
             call.stop_looking()
             await pending.block()
