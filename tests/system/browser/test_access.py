@@ -26,7 +26,8 @@ async def test_dialogs_and_live_updates_stay_below_the_prefix(open_page, shop, s
     await expect(page.locator("#output")).to_have_text("lamp")
     await link(page, "Cancel…").click()
     await confirm(page, "Cancel the run")
-    await expect(page.locator("#flash")).to_contain_text("is cancelled")
+    await expect(page.locator("#flash")).to_contain_text("is being stopped")
+    assert (await run.wait()).public_state == "cancelled"
     assert {url.startswith(f"{site.address}/flows/ui/") for url in asked} == {True}
 
 
