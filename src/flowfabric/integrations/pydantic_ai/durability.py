@@ -249,7 +249,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         return handle
 
     def _returns_cancelled_stream_output(self) -> bool:
-        """Return whether a cancelled request returns what it has streamed, which a stop needs."""
+        """Return whether a cancelled request returns its partial response, as after the stop of a turn."""
         return self.in_durable_context and is_interrupted()
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:

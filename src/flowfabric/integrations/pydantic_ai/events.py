@@ -252,7 +252,7 @@ class _Series:
 
     @property
     def subjects(self) -> list[tuple[str, str | None]]:
-        """What its events are about, without the times that differ in a re-run."""
+        """The kind and the tool call id of each event, which are the same in a re-run."""
         return [(event.event_kind, getattr(event, "tool_call_id", None)) for event in self.events]
 
 
@@ -327,7 +327,7 @@ class _Reader:
                 self._shown.pop(series.step_key, None)
 
     def finish(self, *, is_completed: bool) -> Iterator[AgentStreamEvent]:
-        """Yield the remaining events of a run that has ended, and close what a stop has left open."""
+        """Yield an ended run's remaining events, and end its unfinished parts and tool calls."""
         for series in self._open.values():
             series.is_over = True
         yield from self.take()

@@ -105,7 +105,7 @@ class SignalStop:
         return cast("str | None", signal.payload)
 
     async def catch_up(self, other: str | None = None) -> bool:
-        """Do what a checkpoint does, without a record. The caller must be inside a call."""
+        """Inside a call, receive a waiting stop, and return whether the signal ``other`` is waiting."""
         runtime, listener = self.runtime, self._listener
         asked = []
         if other is not None:

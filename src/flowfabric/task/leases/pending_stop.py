@@ -106,7 +106,7 @@ class PendingStop:
             blocked.wake()
 
     def _must_wait(self) -> bool:
-        """Return whether the handler is still finishing something, and interrupt the steps that may not."""
+        """Return whether a step, a registration or clean-up delays the stop, and interrupt overdue steps."""
         lease, run, now = self._lease, self._run, time.monotonic()
         if lease.shields:
             lease.shields.remove_waiting()

@@ -476,7 +476,7 @@ class Invocation:
 
 
 def _note_unfinished(runtime: Runtime) -> None:
-    """Note on the lease what a stopped handler has left to a re-run, or to a thread that is still running."""
+    """Record on the lease whether a stopped handler needs a re-run, and whether a thread outlives it."""
     lease = runtime.leased.lease
     lease.is_outlived = bool(runtime.run.running_threads)
     if lease.has_left_calls or (lease.is_outlived and has_thread_in_block(runtime.run)):
