@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from flowfabric import Fatal, SyncTask, Task
+from flowfabric import Fatal, SyncTask, Task, step
 from tests.support.simulations import also_served
 
 
@@ -123,6 +123,60 @@ async def test_a_run_that_is_cancelled_before_its_retry_sees_the_cancellation(ff
     await run.cancel()
     await run.wait()
     assert did == ["cancelled"]
+
+
+def booking_beside(ff, did, work):
+    """Declare a handler that books once the branch with this work has ended, and then gets its outcome."""
+
+    @ff.handler
+    async def child(number: int):
+        raise Fatal("no")
+
+    @ff.handler(retries=1, backoff=600)
+    async def trip(task: Task):
+        async def branch():
+            await work(task)
+
+        beside = asyncio.create_task(branch())
+        await task.step("flight", str)
+        await asyncio.wait([beside])
+        await task.step("hotel", str)
+        await task.on_rollback("release", did.append, "released")
+        await beside
+        await task.on_rollback("refund", did.append, "refunded")
+        await task.wait_for_signal("end")
+
+
+@pytest.mark.parametrize(
+    "work", ["map", *sorted(FAILING.keys() - {"map", "usage"})]
+)  # A limit gets no retry.
+async def test_a_cancellation_before_the_retry_undoes_what_followed_a_branchs_failure(ff, sim, did, work):
+    booking_beside(ff, did, FAILING[work])
+    run = await ff.submit("trip")
+    await sim.advance(60)
+    await run.cancel()
+    assert (await run.wait()).public_state == "cancelled"
+    assert did == ["released"]
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+async def test_a_branchs_map_that_the_retry_has_continued_is_undone(ff, sim, did, is_finished):
+    def work(task):
+        async def seat(number):
+            if number and not task.attempt:
+                write()
+            if number == 2 and not is_finished:
+                await task.wait_for_signal("seat")
+            return number
+
+        return task.map(step(seat, undo=lambda number, _: did.append(number)), [0, 1, 2], concurrency=1)
+
+    booking_beside(ff, did, work)
+    run = await ff.submit("trip")
+    await sim.advance(3_600)
+    await run.cancel()
+    assert (await run.wait()).public_state == "cancelled"
+    assert set(did) == {"released", 0, 1, *([2, "refunded"] if is_finished else [])}
 
 
 async def test_a_call_that_has_succeeded_since_does_not_fail_again(ff, sim, did):

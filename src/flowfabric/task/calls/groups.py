@@ -119,6 +119,10 @@ async def map_items(
     async def step(index: int) -> Any:
         bound, register = steps.calls[index], steps.undos[index].register if steps.undos else None
         journal_key = journal.next_key(steps.name, fingerprint=fingerprint_of_step, arguments=bound)
+        ended = map_call.listed if journal.repeats_failures and map_call.failure is None else None
+        if ended is not None and not ended.flags & Flag.CANCELLED and journal_key not in journal.recorded:
+            # A rollback would block this item for good, so it repeats the failure with which the map ended.
+            await map_call.raise_stored_failure(bound.func)
         call = journal.call(journal_key)
         try:
             return await run_step(
