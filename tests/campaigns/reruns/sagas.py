@@ -9,6 +9,7 @@ from dataclasses import replace
 from tests.campaigns.reruns.trial import Trial
 
 ROLLBACKS = ("cancelled at its end", "cancelled in a step", "failed in a step")
+FATES = {0: "stayed", 1: "were undone"}
 
 
 class SagaTrial(Trial):
@@ -68,6 +69,4 @@ class SagaTrial(Trial):
             undone == 1 and effect.split("#")[0] not in self.returned
             for effect, undone in self.effects.items()
         )
-        self.counts.update(
-            f"tries that {'were undone' if one == 1 else one}" for one in self.effects.values()
-        )
+        self.counts.update(f"tries that {FATES.get(one, one)}" for one in self.effects.values())
