@@ -13,6 +13,7 @@ from tests.core.parents import (
     FORMATS,
     cancel,
     complete,
+    deliver,
     fail,
     held,
     register,
@@ -62,6 +63,20 @@ def test_a_compensation_that_a_child_registers_late_still_runs_first(book, run):
     register(book, child)
     assert book.run(requests.candidate(run, journal_formats=FORMATS)) == CandidateLeft()
     assert waits_for_children(book, run)
+
+
+@pytest.mark.parametrize("takes_task", [True, False])
+def test_a_rollback_waits_for_a_child_that_was_claimed_before_its_cancellation_arrived(book, run, takes_task):
+    [child] = submit(book, run)
+    book.run(requests.fail(**held(book, run)))
+    book.claim(child, journal_formats=FORMATS, kinds_with_task=frozenset(["kind"] * takes_task))
+    deliver(book)
+    book.run(requests.candidate(run, journal_formats=FORMATS))
+    assert waits_for_children(book, run) == takes_task
+    if takes_task:
+        roll_back(book, child)
+    complete(book, run)
+    assert states(book, run, child) == ["failed", "cancelled"]
 
 
 def test_a_claim_does_not_take_the_lease_of_a_handler_that_is_stopping(book, run):

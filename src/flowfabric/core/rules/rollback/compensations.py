@@ -239,9 +239,14 @@ def await_running_descendants(work: Work, execution: Execution) -> None:
             if child is None or child.parent_id is None or is_terminal(child):
                 continue
             parents.append(child)
-            if child.lease is not None and child.lease.takes_task and not child.has_shielded:
-                (child := work.edit(child)).has_shielded = True
-                report_compensations(work, child)
+            await_if_running(work, child)
+
+
+def await_if_running(work: Work, child: Execution) -> None:
+    """Make the ends of a child's ancestors wait for it, if its running handler can call steps."""
+    if child.lease is not None and child.lease.takes_task and not child.has_shielded:
+        (child := work.edit(child)).has_shielded = True
+        report_compensations(work, child)
 
 
 def report_compensations(work: Work, child: Execution) -> None:
